@@ -38,7 +38,12 @@ linters:
             - { pkg: github.com/kvd-io/kvd/test/framework/testutil, desc: for tests only }
             - { pkg: github.com/kvd-io/kvd/rdma/rdmatest, desc: for tests only }
     errcheck:
-      exclude-functions: [fmt.Fprint, fmt.Fprintf, fmt.Fprintln]
+      exclude-functions:
+        - fmt.Fprint
+        - fmt.Fprintf
+        - fmt.Fprintln
+        - github.com/kvd-io/kvd/internal/base/terminal.Fprintf
+        - github.com/kvd-io/kvd/internal/base/terminal.Fprintln
     forbidigo:
       analyze-types: true
       forbid:

@@ -232,14 +232,21 @@ e2e: build ## test real processes: crashes, restarts, bad input
 e2e-smoke: build ## run the fast subset of e2e
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./test/e2e
 
-.PHONY: breaking test-upgrade
-breaking: ## compare the protobuf definitions, the Go API and the fixtures with those of .ci/baseline
-	@GO='$(GO)' test/framework/tools/baseline.sh test/framework/tools/breaking.sh
+# with_baseline begins a command that finds the files of the newest released commit in $BASELINE.
+with_baseline = BASELINE=$$(test/framework/tools/release-tree.sh) && export BASELINE &&
 
-test-upgrade: python-env-smoke ## upgrade a cluster from .ci/baseline while a job with that commit's wheel runs
-	@test/framework/tools/baseline.sh $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade$$' $(TEST_FLAGS) \
+.PHONY: compat breaking test-upgrade
+compat: ## check that no fixture has changed, and that no public name is gone without an upgrade step (needs python3)
+	$(GO) test -vet=off ./internal/tools/compatcheck
+	$(GO) run ./internal/tools/compatcheck
+
+breaking: ## compare the protobuf definitions and the types in the Go API with those of the newest released commit
+	@$(with_baseline) GO='$(GO)' test/framework/tools/breaking.sh
+
+test-upgrade: python-env-smoke ## upgrade a cluster from the newest released commit while a job with that commit's wheel runs
+	@$(with_baseline) $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade' $(TEST_FLAGS) \
 		./test/e2e -python $(VENV)/python
-	test/framework/tools/baseline.sh sh -c '$(GO) -C "$$BASELINE" build -buildvcs=false -o $(CURDIR)/bin/baseline/ ./cmd/kvd'
+	$(with_baseline) $(GO) -C "$$BASELINE" build -buildvcs=false -o $(CURDIR)/bin/baseline/ ./cmd/kvd
 	$(GO) run ./jepsen --workload register,checkpoint --nemesis upgrade --time 30s --until-seen 5m \
 		--kvd-bin bin/kvd --upgrade-from bin/baseline/kvd $(JEPSEN_ARGS)
 
@@ -251,7 +258,7 @@ test-stores: python-env-smoke ## test drivers and cache namespaces against objec
 		./origin/cloud ./test/e2e ./test/mount
 
 .PHONY: test-bucket
-test-bucket: ## test the driver against your own bucket, under URL=s3://BUCKET/PREFIX
+test-bucket: ## test the driver against your own bucket, under URL=s3://BUCKET/PREFIX (also gs://, az:// or hf://)
 	@KVD_TEST_BUCKET='$(URL)' $(GO) test -tags $(TAGS),servers -count=1 -timeout 30m -v -run '^TestOwnBucket$$' $(TEST_FLAGS) \
 		./origin/cloud
 

@@ -18,15 +18,16 @@ type Client struct {
 
 func init() { core.Unwrap = func(c any) *core.Client { return c.(*Client).core } }
 
-// Close releases all of the Client's locks and closes all of its connections. Calls that are in
-// flight fail with [ErrClosed] or [ErrUnavailable], or with [ErrOutcomeUnknown] if they are writes
-// that have already been sent.
-func (c *Client) Close() error {
-	if c.release != nil {
-		defer c.release()
-	}
-	return c.core.Close()
-}
+// Close waits until the origin has the Client's own writes and deletes, and logs its progress if
+// that takes more than a second. It then releases all of the Client's locks and closes all of its
+// connections. Calls that are in flight fail with [ErrClosed] or [ErrUnavailable], or with
+// [ErrOutcomeUnknown] if they are writes that have already been sent.
+//
+// A program that saves to a bucket must check the error. Close fails as [Client.Flush] does if an
+// upload cannot succeed, and with ErrUnavailable after two minutes without progress. The cluster
+// then keeps uploading. Close does not wait during a panic, or if the environment has
+// KVD_WAIT_FOR_UPLOADS=0. To limit the wait, use [Client.Shutdown].
+func (c *Client) Close() error { return c.Shutdown(context.Background()) }
 
 // Origin returns the URL that the namespace caches, such as "s3://bucket/data/". The URL always
 // ends in a slash. Origin returns "" if the namespace has no origin.
@@ -72,8 +73,7 @@ func (c *Client) Writable() bool { return c.core.Writable() }
 //
 // The process's environment may name another storage service for the URL than the cluster uses. For
 // example, AWS_ENDPOINT_URL may point to a MinIO server while the cluster uses Amazon S3. Dial then
-// logs a warning or, for a writable Client, returns [ErrInvalid]. Set KVD_USE_CLUSTER_STORE=1 to
-// accept the cluster's service.
+// returns [ErrInvalid]. Set KVD_USE_CLUSTER_STORE=1 to accept the cluster's service.
 //
 // Dial can also return [ErrInvalid], [ErrUnavailable], [ErrIncompatible], [ErrUnknownNamespace],
 // [ErrDenied], [ErrNoRDMA] and, for a URL, [ErrOrigin].

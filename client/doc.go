@@ -46,9 +46,9 @@
 //
 // # Large values
 //
-// [Client.Open] and [Client.Create] stream a value of any size, and [Client.GetRanges] reads parts
-// of many values at once. [Client.Copy], [Client.Rename] and [Client.Append] do not transfer the
-// bytes that are already stored.
+// [Client.Open] and [Client.Create] stream a value of up to 5 TiB, and [Client.GetRanges] reads
+// parts of many values at once. [Client.Copy], [Client.Rename] and [Client.Append] do not transfer
+// the bytes that are already stored.
 //
 // # Reading a dataset
 //
@@ -63,8 +63,8 @@
 // paths, such as "step-100/model.pt". A write or a delete is called a change. The call returns once
 // the change is on the disks of two nodes, if the cluster has two nodes. The cluster then uploads
 // the change to the origin in the background, and until then the change is called dirty.
-// [Client.Flush] waits for the uploads, and [Client.Backlog] reports the changes that are still
-// dirty.
+// [Client.Close] waits for the Client's own uploads, so check its error. [Client.Flush] waits for
+// the uploads at any time, and [Client.Backlog] reports the changes that are still dirty.
 //
 // Each namespace has a dirty limit. Once the dirty bytes reach this limit, new writes wait for the
 // uploads to catch up, and fail with [ErrExhausted] if they time out. The Client logs a warning
@@ -122,6 +122,7 @@
 //     still responding.
 //   - CallTimeout does not apply to [Client.Wait], [Client.Lock] and [Client.Flush], or to a read
 //     that is waiting for an origin. Only the context limits these waits.
+//   - [Client.Close] waits for uploads as long as they make progress.
 //
 // # Errors
 //

@@ -148,7 +148,8 @@ func TestErrorsMatchThoseOfContexts(t *testing.T) {
 	urlConfig.Writable = true
 	url, err := client.Dial(patient, urlConfig)
 	require.NoError(t, err)
-	defer url.Close()
+	// The cluster stays out of reach, so Close would wait in vain for the upload.
+	t.Cleanup(func() { _ = url.Shutdown(t.Context()) })
 	require.NoError(t, errorOf(url.Put(patient, key, nil)))
 	lost.Store(true)
 

@@ -219,7 +219,7 @@ func Example_cache() {
 	// reads from the origin: 2
 }
 
-// Create and Open stream a value of any size in bounded memory.
+// Create and Open stream a value of up to 5 TiB in bounded memory.
 func Example_streaming() {
 	cluster := kvdtest.NewCluster()
 	defer cluster.Close()

@@ -6,7 +6,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 )
 
-// Limits. Sizes are in bytes. A value may have any size.
+// Limits. Sizes are in bytes. A value may have up to 5 TiB.
 const (
 	MaxKeySize         = 4096 // a key has at least one byte
 	MaxContentTypeSize = 255

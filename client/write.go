@@ -9,8 +9,8 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-// Put stores a value under a key, and returns the value's version. The value may have any size. To
-// stream a value instead of holding it in memory, use [Client.Create].
+// Put stores a value under a key, and returns the value's version. The value may have up to 5 TiB.
+// To stream a value instead of holding it in memory, use [Client.Create].
 //
 // Put returns [ErrConflict] if a precondition such as [IfVersion] fails, or if the key is immutable
 // and has a different value. After [ErrOutcomeUnknown], the write may or may not have been applied.
@@ -57,9 +57,13 @@ func writeResults(written []kvd.WriteResult, key func(i int) []byte) []Result {
 }
 
 // DeletePrefix removes the keys with the given prefix, and returns how many keys it has removed.
-// The prefix is not a directory: "step-1" also matches "step-10/model", whereas "step-1/" does not.
 // An empty prefix returns [ErrInvalid], because it is usually a mistake that would remove
 // everything.
+//
+// In a namespace with an origin, keys are paths. DeletePrefix there removes nothing, and returns
+// ErrInvalid, if the prefix ends in a letter or digit and matches a key outside the directory of
+// that name. For example, it refuses "step-1" if "step-10/model" exists. Pass "step-1/" to remove
+// the directory, or call [Client.DeleteLiteralPrefix]. In other namespaces, every prefix is literal.
 //
 // DeletePrefix is not atomic. Keys that are written during the call may remain, and after an error
 // some keys are gone and others are not. It is safe to repeat the call. The count is exact even
@@ -73,6 +77,12 @@ func writeResults(written []kvd.WriteResult, key func(i int) []byte) []Result {
 // does not remove the names that [Client.List] omits.
 func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64, err error) {
 	return c.core.DeletePrefix(ctx, prefix)
+}
+
+// DeleteLiteralPrefix is like [Client.DeletePrefix], but removes every key that starts with the
+// prefix, even in a namespace with an origin. For example, "step-1" also removes "step-10/model".
+func (c *Client) DeleteLiteralPrefix(ctx context.Context, prefix []byte) (deleted int64, err error) {
+	return c.core.DeleteLiteralPrefix(ctx, prefix)
 }
 
 // IfSourceVersion makes [Client.Copy] or [Client.Rename] fail with [ErrConflict] unless the source
@@ -142,9 +152,9 @@ func (c *Client) OpenAppend(ctx context.Context, key []byte, opts ...WriteOption
 	return wrap[Writer](c.core.OpenAppend(ctx, key, unwrap(opts)...))
 }
 
-// A Writer streams a value of any size in bounded memory. Readers see none of the new value until
-// Close, which replaces the key's value atomically. After any error, the Writer is aborted, and
-// Close returns the same error. A Writer is not safe for concurrent use.
+// A Writer streams a value of up to 5 TiB in bounded memory. Readers see none of the new value
+// until Close, which replaces the key's value atomically. After any error, the Writer is aborted,
+// and Close returns the same error. A Writer is not safe for concurrent use.
 type Writer struct{ core *core.Writer }
 
 // Create returns a Writer for key. The caller must call Close or Abort. It is always safe to defer

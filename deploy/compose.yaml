@@ -14,10 +14,11 @@ x-node: &node
     KVD_ENDPOINTS: 127.0.0.1:7400 # for kvctl
     # Containers that run as one of these users and mount shm:/run/kvd read over shared memory.
     KVD_SHM_UIDS: 7400,1000
-    # To cache a bucket, set both. Every container on this network and every user of this host can then
-    # use it with the nodes' credentials. To prevent that, set KVD_CREDENTIALS instead of KVD_INSECURE.
+    # This admits every container on this network and every user of this host. To admit only those with a
+    # token, set KVD_CREDENTIALS instead.
+    KVD_INSECURE: "true"
+    # Whoever is admitted can use this bucket with the nodes' credentials.
     # KVD_STORE: s3://my-bucket
-    # KVD_INSECURE: "true"
   healthcheck:
     test: [CMD, kvctl, cluster, health]
     interval: 10s

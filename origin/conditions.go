@@ -97,7 +97,9 @@ func (o *Origin) refusesChange(ctx context.Context, kind changeKind, key, versio
 	}
 	tookEffect := errors.Is(err, ErrNoUpload) || errors.Is(err, ErrNotFound) // in an earlier attempt
 	switch {
-	case errors.Is(err, ErrChanged), errors.Is(err, ErrNotAtomic): // the driver reports each rejection
+	case errors.Is(err, ErrChanged), errors.Is(err, ErrOvertaken):
+		return true, nil
+	case errors.Is(err, ErrNotAtomic): // the driver reports each rejection
 		return true, nil
 	case tookEffect:
 		return false, nil

@@ -28,7 +28,8 @@ const maxFileCalls = 128
 // see [Store.Unconfined].
 //
 // A file's version is derived from its size and mtime, which are the same in every mount of a network
-// file system. Change detection is only as good as those timestamps and the mount's attribute cache.
+// file system. Its [Object.Stamp] is derived from its inode number and ctime. Change detection is only as
+// good as those and the mount's attribute cache.
 func DirStore(dir string) Store { return dirStore(dir, false) }
 
 // StrictDirStore is like DirStore, but versions also depend on the inode number and ctime. They then
@@ -184,7 +185,7 @@ func (d *dirDriver) Stat(ctx context.Context, key string) (Object, error) {
 			return Object{}, err
 		}
 		defer unix.Close(fd)
-		return d.statFile(fd, key)
+		return d.describeFile(fd, key)
 	})
 }
 
@@ -213,7 +214,7 @@ func (d *dirDriver) readPiece(r Range) (piece, error) {
 		return piece{}, err
 	}
 	defer unix.Close(fd)
-	obj, err := d.statFile(fd, r.Key)
+	obj, err := d.describeFile(fd, r.Key)
 	if err != nil {
 		return piece{}, err
 	}
@@ -328,18 +329,24 @@ func (d *dirDriver) object(key string, st *unix.Stat_t) (Object, error) {
 		return Object{}, errNotRegular
 	}
 	fields := []int64{st.Size, st.Mtim.Nano(), int64(st.Ino), st.Ctim.Nano()}
-	if !d.strict {
-		fields = fields[:2]
-	}
 	// The fields are hashed to keep the version short, since every entry of an index stores it.
 	b := make([]byte, 0, 32)
 	for _, v := range fields {
 		b = binary.LittleEndian.AppendUint64(b, uint64(v))
 	}
+	var stamp uint32
+	if !d.strict {
+		const sizeAndTime = 16
+		stamp = max(uint32(xxh3.Hash(b[sizeAndTime:])), 1)
+		b = b[:sizeAndTime]
+	}
 	sum := xxh3.Hash128(b).Bytes()
 	return Object{
-		Key: key, Size: st.Size, ModTime: time.Unix(st.Mtim.Unix()),
+		Key:     key,
+		Size:    st.Size,
+		ModTime: time.Unix(st.Mtim.Unix()),
 		Version: base64.RawURLEncoding.EncodeToString(sum[:12]),
+		Stamp:   stamp,
 	}, nil
 }
 

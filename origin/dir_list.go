@@ -185,7 +185,7 @@ func (w *walker) appendChildren(children []Object, f *os.File, dir string, names
 			continue
 		}
 		// Uploads are not objects, and those of another user cannot be entered.
-		if strings.HasPrefix(name, layout.TempPrefix) || path.Base(dir) == UploadDir {
+		if (strings.HasPrefix(name, layout.TempPrefix) && !isLease(name)) || path.Base(dir) == UploadDir {
 			continue
 		}
 		if child, err := w.stat(f, name, key); err == nil {

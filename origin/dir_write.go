@@ -33,7 +33,11 @@ func stamp(f *os.File) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return fmt.Sprintf("%d %d.%09d ", info.Size(), info.ModTime().Unix(), info.ModTime().Nanosecond()), nil
+	return formatStamp(info.Size(), info.ModTime()), nil
+}
+
+func formatStamp(size int64, modTime time.Time) string {
+	return fmt.Sprintf("%d %d.%09d ", size, modTime.Unix(), modTime.Nanosecond())
 }
 
 // inRoot runs f like call, with the origin's directory, and converts the errors of the file system.
@@ -265,6 +269,7 @@ func (d *dirDriver) install(ctx context.Context, root *os.Root, f *os.File, uplo
 		return "", err
 	}
 	_ = unix.Fsetxattr(int(f.Fd()), writeIDAttribute, []byte(contents+w.ID), 0) // see writeIDAttribute
+	storeMetadata(f, contents, w)
 	p, err := d.permissionsFor(root, w)
 	if err == nil && p != nil {
 		err = p.Apply(f)

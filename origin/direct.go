@@ -46,6 +46,10 @@ import (
 // condition of a delete. So if a request was repeated because it had stalled, the call returns only when
 // the AWS SDKs would have given up on the first.
 //
+// S3 refuses to complete an upload under any condition if another writer has changed the key since the
+// upload began. A Stream then begins another if it can still produce the parts, and otherwise fails with
+// ErrOvertaken. Dropping the condition instead would let a late completion replace a newer object.
+//
 // A role that may only write cannot inspect a key. Its requests have no condition, like those of the AWS
 // SDKs, and a change whose caller has set one is denied.
 
@@ -86,8 +90,9 @@ type DirectConfig struct {
 // whatever the key has. After an error other than [ErrUncertain], the key is unchanged, except that
 // without AtMostOnce, Approve may have refused an object that had already replaced the write's own.
 type Direct struct {
-	cfg    DirectConfig
-	origin *Origin
+	cfg      DirectConfig
+	origin   *Origin
+	newFence func() Fence // nil unless SetFence was called
 	// These divide the memory budget, in bytes. See DirectConfig.Window.
 	unsent, inFlight *semaphore.Weighted
 
@@ -119,6 +124,9 @@ func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
 
 // URL returns the canonical URL of the origin.
 func (d *Direct) URL() string { return d.origin.url }
+
+// IsUnsorted is like [Origin.IsUnsorted].
+func (d *Direct) IsUnsorted() bool { return d.origin.IsUnsorted() }
 
 // MaxNameSize returns the length in bytes of the longest key that can be written.
 func (d *Direct) MaxNameSize() int { return d.origin.location.MaxNameSize() }
@@ -182,10 +190,16 @@ func (d *Direct) WriteID(ctx context.Context, key string) (writeID string, err e
 
 // List is like [Origin.List] or, for a shallow query, [Origin.ListDir].
 func (d *Direct) List(ctx context.Context, q Query) iter.Seq2[Object, error] {
+	return d.ListPage(ctx, q, nil)
+}
+
+// ListPage is like List for a caller that lists in several steps. All calls with the same kept, which may be
+// nil, must have the same query except for After.
+func (d *Direct) ListPage(ctx context.Context, q Query, kept *KeptScan) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		err := d.step(ctx, func(ctx context.Context) error {
 			timer := progressTimerOf(ctx)
-			for obj, err := range d.origin.entries(ctx, q.Prefix, d.origin.sortedPages(ctx, q)) {
+			for obj, err := range d.origin.entries(ctx, q.Prefix, d.origin.sortedPages(ctx, q, kept)) {
 				timer.stop() // the caller may take any time
 				if err != nil || !yield(obj, nil) {
 					return err
@@ -332,6 +346,7 @@ func (c *directChange) record(err error) {
 // commit has publish go on until the outcome of a change is known, another attempt would be unsafe, or
 // the timeout has passed.
 func (d *Direct) commit(ctx context.Context, c *directChange, publish func(context.Context, Write) error) error {
+	ctx = d.BeginChange(ctx)
 	w := c.write
 	w.Approve = c.approve
 	w.attempted = c.record

@@ -178,7 +178,7 @@ func (b *partBuffer) free() {
 	if b.spool != nil {
 		_ = b.spool.Close() // its bytes are not needed
 	}
-	*b = partBuffer{budget: b.budget}
+	*b = partBuffer{budget: b.budget, spoolDir: b.spoolDir}
 }
 
 // contentOf returns the bytes in the buffers of consecutive parts.

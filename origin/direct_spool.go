@@ -1,6 +1,7 @@
 package origin
 
 import (
+	"context"
 	"io/fs"
 	"os"
 	"sync"
@@ -15,7 +16,7 @@ const minFreeSpool = 1 << 30
 // A sentSpool keeps the parts that a Stream has sent in a local file, at their offsets in the object.
 // A bucket does not return the parts of an unfinished upload, and a program does not announce that
 // it will go back to them. For example, ffmpeg opens a video only for writing, and at the end moves
-// all of it to make room for an index.
+// all of it to make room for an index. The spool also lets a Stream begin again after [ErrOvertaken].
 //
 // The spool is of use only if it has every part, so it discards them all if one cannot be added. That
 // is not an error. It is safe for concurrent use, and a nil sentSpool has no parts.
@@ -86,6 +87,14 @@ func (s *sentSpool) readAt(buf []byte, off int64) error {
 	}
 	_, err := s.file.ReadAt(buf, off)
 	return spoolError(err)
+}
+
+// contentOf returns the bytes of a part that was added.
+func (s *sentSpool) contentOf(p *streamPart) content {
+	return loadedBy(p.size, func(_ context.Context, off, n int64) ([][]byte, func(), error) {
+		data := make([]byte, min(n, spoolReadSize))
+		return [][]byte{data}, nil, s.readAt(data, p.Offset+off)
+	})
 }
 
 // discard releases the spool's disk space, and makes it ignore later parts. It can be repeated.

@@ -29,6 +29,23 @@ var (
 		"split the file", layout.MaxWriteBackSize>>40)
 )
 
+// MaxUploads is how often a direct writer uploads an object before it returns [ErrOvertaken] or [ErrNoUpload].
+// Of the writers that compete for a key, one succeeds each time, so this many can save the same file at once.
+const MaxUploads = 16
+
+// RepeatUpload calls write until the store no longer demands another upload, but at most [MaxUploads] times.
+// It is for callers that can produce an object's bytes again, which a [Stream] usually cannot.
+func RepeatUpload(write func() error) error {
+	err := write()
+	for uploads := 1; uploads < MaxUploads && needsUpload(err); uploads++ {
+		err = write()
+	}
+	return err
+}
+
+// needsUpload reports whether a write has failed without effect, and in a way that another upload would cure.
+func needsUpload(err error) bool { return errors.Is(err, ErrOvertaken) || errors.Is(err, ErrNoUpload) }
+
 const (
 	// An object is downloaded through a buffer of up to copySize bytes, with requests of readSize in
 	// parallel.
@@ -85,7 +102,7 @@ type streamPart struct {
 	// source, if set, has the part's bytes at the same offset. The store copies them only when the upload
 	// is completed, so until then they can be read and changed. A Stream's parts have one source.
 	source *Object
-	// spooled, if set, has the part's bytes at the same offset. They were sent to an upload that Rewind has
+	// spooled, if set, has the part's bytes at the same offset. They were sent to an upload that has been
 	// aborted.
 	spooled *sentSpool
 }
@@ -153,9 +170,6 @@ func (d *Direct) Create(ctx context.Context, w Write, opts StreamOptions) *Strea
 		window:     semaphore.NewWeighted(d.cfg.Window),
 	}
 	s.ctx, s.fail = context.WithCancelCause(ctx)
-	if d.inBucket() && !opts.Rewindable {
-		s.spool = &sentSpool{dir: d.cfg.SpoolDir, limit: d.cfg.RewriteSize}
-	}
 	return s
 }
 
@@ -252,8 +266,12 @@ func (s *Stream) beginUpload() (err error) {
 		return nil
 	}
 	w := s.write
-	if s.rewindable && s.direct.inBucket() {
+	switch {
+	case !s.direct.inBucket():
+	case s.rewindable:
 		w = s.newTemp()
+	case s.spool == nil:
+		s.spool = &sentSpool{dir: s.direct.cfg.SpoolDir, limit: s.direct.cfg.RewriteSize}
 	}
 	s.upload, err = s.direct.createUpload(s.ctx, w)
 	return err
@@ -282,7 +300,7 @@ func (s *Stream) send(p *streamPart) error {
 		defer p.buffer.free()
 		if err := s.transfer(p); err != nil {
 			s.fail(err)
-		} else if s.spool != nil {
+		} else if s.spool != nil && p.spooled == nil {
 			s.spool.add(p)
 		}
 	})
@@ -314,7 +332,11 @@ func (s *Stream) transfer(p *streamPart) (err error) {
 		}
 		p.buffer.uncharge()
 	}
-	p.Tag, err = s.upload.putPart(s.ctx, p.Part, contentOf(p))
+	data := contentOf(p)
+	if p.spooled != nil {
+		data = p.spooled.contentOf(p)
+	}
+	p.Tag, err = s.upload.putPart(s.ctx, p.Part, data)
 	return err
 }
 
@@ -399,19 +421,48 @@ func (s *Stream) complete() (Object, error) {
 	return Object{Key: s.upload.write.Key, Version: version, Size: s.size}, err
 }
 
-// Commit makes the object visible, and returns its version.
+// Commit makes the object visible, and returns its version. It returns [ErrOvertaken] or [ErrNoUpload] if
+// the store demands another upload, and the Stream no longer has the bytes for one. If the writer that has
+// overtaken it has also broken its condition, it returns the error of Write.Approve instead.
 func (s *Stream) Commit() (version string, err error) {
 	hasCopies := slices.ContainsFunc(s.parts, func(p *streamPart) bool { return p.source != nil })
 	if !s.hasSent() && !hasCopies {
 		return s.direct.put(s.ctx, s.write, contentOf(s.parts...))
 	}
 	s.rewindable = false // an upload that begins now needs no temporary object
-	s.spool.discard()
 	obj, err := s.complete()
+	for uploads := 1; uploads < MaxUploads && s.canResend(err); uploads++ {
+		s.abortUpload()
+		obj, err = s.complete()
+	}
+	if errors.Is(err, ErrOvertaken) {
+		return "", s.explainOvertaken(err)
+	}
 	if err != nil || obj.Key == s.write.Key {
 		return obj.Version, err
 	}
 	return s.direct.Copy(s.ctx, s.write, obj)
+}
+
+// explainOvertaken returns the error for an upload that another writer has overtaken. The condition may
+// still hold, for example if that writer has created the key and deleted it again.
+func (s *Stream) explainOvertaken(err error) error {
+	if s.write.Approve != nil {
+		if err := s.direct.checkCondition(s.callerCtx, s.write); err != nil {
+			return err
+		}
+	}
+	return fmt.Errorf("%w; write the file again, and let only one process write it at a time", err)
+}
+
+// canResend reports whether a completion has failed in a way that another upload would cure, and the
+// Stream can produce all parts again.
+func (s *Stream) canResend(err error) bool {
+	if !needsUpload(err) || s.ctx.Err() != nil {
+		return false
+	}
+	hasOwnBytes := slices.ContainsFunc(s.parts, func(p *streamPart) bool { return p.source == nil })
+	return !hasOwnBytes || s.spool.isComplete()
 }
 
 // Abort releases the Stream's memory, and removes all that it has written except a committed object.
@@ -445,7 +496,7 @@ func (s *Stream) Rewind() (*Contents, error) {
 	if s.spool.isComplete() {
 		s.abortUpload()
 	}
-	s.spool = nil
+	s.spool = nil // the next upload gets its own, since the parts at these offsets may change
 	held := &Contents{direct: s.direct, parts: s.parts, stream: s}
 	if s.hasSent() && !s.direct.inBucket() {
 		s.upload.write = s.direct.prepare(s.newTemp())
@@ -472,14 +523,14 @@ func (s *Stream) Rewind() (*Contents, error) {
 	return held, nil
 }
 
-// abortUpload leaves the sent parts to s.spool, which must have them all. The next upload sends them
-// again. Replacing them in this upload would be unsafe, because a late request could restore them.
+// abortUpload leaves the sent parts to s.spool, which must have all that lack a source. The next upload
+// sends them again. Replacing them in this upload would be unsafe, because a late request could restore them.
 func (s *Stream) abortUpload() {
 	for _, p := range s.parts {
-		if p.sent {
-			p.sent = false
+		if p.sent && p.source == nil {
 			p.spooled = s.spool
 		}
+		p.sent = false
 	}
 	s.upload.abort()
 	s.upload = nil

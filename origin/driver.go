@@ -64,6 +64,9 @@ type Object struct {
 	Size    int64  // in bytes
 	Version string // opaque; changes whenever the content does
 	ModTime time.Time
+	// Stamp, unless it is zero, changes if the content does although Version stays the same. It can also change
+	// for other reasons, and differ between hosts.
+	Stamp uint32
 	// VersionID, if set, lets Version be read when it is no longer current. See [Origin.FindVersion].
 	VersionID string
 	// Attributes is an encoded [layout.Attributes]. Listings leave it empty.

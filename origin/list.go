@@ -19,14 +19,9 @@ const (
 	orderArbitrary
 )
 
-const (
-	// orderEvidence is the number of entries that must be on the right sides of page boundaries
-	// before a store counts as sorted. A random order passes with a probability below 1e-8.
-	orderEvidence = 16
-	// sortWindow is the number of entries that one scan of an unsorted store contributes to a
-	// listing. Twice as many are in memory, which is about 20 MB.
-	sortWindow = 50_000
-)
+// orderEvidence is the number of entries that must be on the right sides of page boundaries before a
+// store counts as sorted. A random order passes with a probability below 1e-8.
+const orderEvidence = 16
 
 // errOrderBroken is an ErrChanged so that no caller resumes the listing after its last key.
 var errOrderBroken = fmt.Errorf("%w: the store has stopped listing in order; start the listing again", ErrChanged)
@@ -42,14 +37,14 @@ func (o *Origin) Scan(ctx context.Context, prefix string, shallow bool) iter.Seq
 }
 
 // List is like Scan, but yields only the keys that are greater than after, and in byte order. If the
-// store does not keep that order, each sortWindow entries cost a scan of the whole prefix.
+// store does not keep that order, each call scans the whole prefix.
 func (o *Origin) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return o.entries(ctx, prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after}))
+	return o.entries(ctx, prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after}, nil))
 }
 
 // ListDir is like List, but shallow.
 func (o *Origin) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
-	return o.entries(ctx, prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after, Shallow: true}))
+	return o.entries(ctx, prefix, o.sortedPages(ctx, Query{Prefix: prefix, After: after, Shallow: true}, nil))
 }
 
 // ScanAfter is like Scan, but yields only the keys that are greater than after. Unlike List, it has
@@ -58,7 +53,7 @@ func (o *Origin) ListDir(ctx context.Context, prefix, after string) iter.Seq2[Ob
 // whole prefix. It keeps the result in memory, so it suits short listings.
 func (o *Origin) ScanAfter(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return o.entries(ctx, prefix, func(yield func([]Object, error) bool) {
-		if after != "" && o.order.Load() != orderArbitrary {
+		if after != "" && !o.IsUnsorted() {
 			objects, sorted, err := o.listFrom(ctx, Query{Prefix: prefix, After: after})
 			if sorted || errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
 				yield(objects, cmp.Or(err, ctx.Err()))
@@ -175,6 +170,10 @@ func (o *Origin) pages(ctx context.Context, q Query) pageSeq {
 			if page.Unsorted {
 				o.order.Store(orderArbitrary)
 			}
+			if o.IsUnsorted() {
+				o.scanned.Add(1)
+				ReportScanProgress(ctx)
+			}
 			if len(page.Objects) > 0 && !yield(sortByKey(page.Objects), nil) {
 				return
 			}
@@ -183,11 +182,11 @@ func (o *Origin) pages(ctx context.Context, q Query) pageSeq {
 	}
 }
 
-// sortedPages yields pages in byte order, whatever the store's order.
-func (o *Origin) sortedPages(ctx context.Context, q Query) pageSeq {
+// sortedPages yields pages in byte order, whatever the store's order. kept may be nil.
+func (o *Origin) sortedPages(ctx context.Context, q Query, kept *KeptScan) pageSeq {
 	return func(yield func([]Object, error) bool) {
-		ctx := WithSnapshot(ctx) // sorting can take several scans
-		if o.order.Load() == orderUnknown {
+		ctx := WithSnapshot(ctx) // a listing that begins again must show the same state
+		if o.order.Load() == orderUnknown && !o.IsUnsorted() {
 			all, complete, err := o.learnOrder(ctx, q)
 			if err != nil {
 				yield(nil, err)
@@ -200,10 +199,10 @@ func (o *Origin) sortedPages(ctx context.Context, q Query) pageSeq {
 				return
 			}
 		}
-		if o.order.Load() == orderSorted {
-			o.verifiedPages(ctx, q)(yield)
+		if o.IsUnsorted() {
+			o.sortedScan(ctx, q, kept)(yield)
 		} else {
-			o.windows(ctx, q, sortWindow)(yield)
+			o.verifiedPages(ctx, q)(yield)
 		}
 	}
 }
@@ -248,38 +247,6 @@ func (o *Origin) verifiedPages(ctx context.Context, q Query) pageSeq {
 				return
 			}
 			last = lastKey(page)
-		}
-	}
-}
-
-// windows sorts a listing in bounded memory. Each page is the result of one scan, and has the
-// smallest keys that follow the previous page.
-func (o *Origin) windows(ctx context.Context, q Query, size int) pageSeq {
-	return func(yield func([]Object, error) bool) {
-		after := q.After
-		for {
-			var window []Object
-			more := false
-			trim := func() {
-				window = sortByKey(window)
-				more = more || len(window) > size
-				window = window[:min(len(window), size)]
-			}
-			for page, err := range o.pages(ctx, Query{Prefix: q.Prefix, Shallow: q.Shallow}) {
-				if err != nil {
-					yield(nil, err)
-					return
-				}
-				window = append(window, following(page, after)...)
-				if len(window) >= 2*size {
-					trim()
-				}
-			}
-			trim()
-			if len(window) == 0 || !yield(window, nil) || !more {
-				return
-			}
-			after = lastKey(window)
 		}
 	}
 }

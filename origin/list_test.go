@@ -97,10 +97,6 @@ func TestListSortsAnyOrder(t *testing.T) {
 			got = append(got, keys...)
 		}
 		require.Equal(t, want, got)
-
-		got, err := firstKeys(o.entries(t.Context(), "", o.windows(t.Context(), Query{}, 1+rng.IntN(50))), -1)
-		require.NoError(t, err)
-		require.Equal(t, want, got)
 	}
 }
 

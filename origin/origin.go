@@ -51,8 +51,9 @@ type Origin struct {
 
 	readTimeouts, writeTimeouts timeoutEstimator
 
-	order  atomic.Int32           // see orderUnknown
-	served atomic.Pointer[string] // the key of the latest request that succeeded
+	order   atomic.Int32           // see orderUnknown
+	scanned atomic.Uint64          // see ScannedPages
+	served  atomic.Pointer[string] // the key of the latest request that succeeded
 
 	enforced sync.Map // for each changeKind that has been tested, whether its conditions are enforced
 }

@@ -21,6 +21,9 @@ var (
 	ErrFull = errors.New("out of space")
 	// ErrNoUpload means that an upload has ended or lacks a part. Start another.
 	ErrNoUpload = errors.New("the upload is incomplete or has expired")
+	// ErrOvertaken means that the store refuses to complete an upload, whatever its condition, because the
+	// key was written or deleted after the upload began. S3 does that. Start another.
+	ErrOvertaken = errors.New("another writer changed the object during its upload")
 	// ErrUncertain means that a write was sent and may still take effect. After any other error the
 	// store is done with it, so Inspect shows whether it has.
 	ErrUncertain = errors.New("outcome unknown")
@@ -296,7 +299,7 @@ func (o *Origin) Assemble(ctx context.Context, u Upload, parts []Part) error {
 }
 
 // Complete is like Put for an object that consists of the parts of an upload, in order. If it succeeds,
-// the upload has ended.
+// the upload has ended. After [ErrNoUpload] or [ErrOvertaken], only another upload can succeed.
 func (o *Origin) Complete(ctx context.Context, w Write, u Upload, parts []Part) (Object, error) {
 	completed := false
 	obj, err := o.publish(ctx, change{
@@ -361,6 +364,30 @@ func (w Write) approve(current Object, writeID string) error {
 var errRaced = fmt.Errorf("%w: the store rejects a condition that appears to hold; "+
 	"check whether another program keeps writing the key", ErrUnavailable)
 
+// errUploadRefused takes the place of errRaced if a store keeps refusing a completion although the key does
+// not change. The fault is then in the upload. For example, a service may report an expired upload as a
+// missing key.
+var errUploadRefused = fmt.Errorf("%w: the store keeps rejecting a condition that holds", ErrNoUpload)
+
+// A refusalCounter counts the consecutive requests that were refused although they named the same version.
+type refusalCounter struct {
+	version string
+	count   int
+}
+
+// add takes the outcome of a request that was to replace a version, and returns the count.
+func (r *refusalCounter) add(version string, err error) int {
+	switch {
+	case !errors.Is(err, errRaced):
+		*r = refusalCounter{}
+	case version != r.version:
+		*r = refusalCounter{version: version, count: 1}
+	default:
+		r.count++
+	}
+	return r.count
+}
+
 // repeatable makes repeat go on after an error.
 type repeatable struct{ error }
 
@@ -382,6 +409,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		return o.inspect(ctx, c.Key)
 	}
 	var pendingUntil time.Time // until when the store may be working on a request that it has not answered
+	var refusals refusalCounter
 	attempt := func() error {
 		current, writeID, err := inspect()
 		unconditional := c.replacesAny && errors.Is(err, ErrDenied)
@@ -395,6 +423,11 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		if err := c.approve(current, writeID); err != nil {
 			return err
 		}
+		if fence := o.fenceOf(ctx); fence != nil && !isHidden(c.Key) {
+			if err := fence(ctx); err != nil {
+				return err
+			}
+		}
 		request := c
 		request.TempDir = o.markedDir(c.Key)
 		request.Replaces = current.Version
@@ -403,14 +436,17 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		if c.attempted != nil {
 			c.attempted(err)
 		}
+		if c.kind == completeChange && refusals.add(current.Version, err) >= minAttempts {
+			err = errUploadRefused
+		}
 		uncertain := errors.Is(err, ErrUncertain)
 		if uncertain {
 			pendingUntil = time.Now().Add(max(c.timeout.next(), maxTimeout))
 		}
 		// An earlier request may have ended the upload, although its object is not visible yet.
-		overtaken := errors.Is(err, ErrNoUpload) && time.Now().Before(pendingUntil)
+		mayBeCompleted := errors.Is(err, ErrNoUpload) && time.Now().Before(pendingUntil)
 		// A late request does no harm to a hidden object, whose key is never used again.
-		if (uncertain || overtaken) && (c.retryUncertain || isHidden(c.Key)) {
+		if (uncertain || mayBeCompleted) && (c.retryUncertain || isHidden(c.Key)) {
 			return repeatable{err}
 		}
 		return err

@@ -325,6 +325,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 	n.cache.OpenServices(n.store.KV, n.checkpoint.Reader, n.state)
 	n.api.SetBackend(&grpcapi.Backend{
 		Meta:       n.cluster.Meta,
+		Queues:     n.store.Queues(),
 		Registrar:  n.cluster.Registrar,
 		Controller: n.cluster.Controller,
 		Sessions:   n.access.Sessions,

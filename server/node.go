@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/grpcapi"
 	"github.com/kvd-io/kvd/server/internal/kvstore"
+	"github.com/kvd-io/kvd/server/internal/kvstore/migrate"
 	"github.com/kvd-io/kvd/server/internal/kvstore/quota"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
@@ -129,6 +130,9 @@ func (n *Node) load(ctx context.Context) (err error) {
 		return err
 	}
 	if err := n.cluster.Members.Load(n.dir); err != nil {
+		return err
+	}
+	if err := migrate.Identity(n.cfg.DataDir, n.cluster.Members.Identity()); err != nil {
 		return err
 	}
 	if err := n.access.Trust.Load(); err != nil {

@@ -5,15 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
-	"go.yaml.in/yaml/v3"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
@@ -50,16 +47,16 @@ the state's bucket.` + boundaryHelp,
 		Example: `  kvctl apply setup.yaml`,
 		Args:    exactArgs("FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			in := cmd.InOrStdin()
-			if args[0] != "-" {
-				file, err := os.Open(args[0])
-				if err != nil {
-					return usagef("%w", err)
-				}
-				defer func() { _ = file.Close() }()
-				in = file
+			in, err := openInput(cmd, args[0])
+			if err != nil {
+				return err
 			}
-			want, err := readSetup(in)
+			defer func() { _ = in.Close() }()
+			name := args[0]
+			if name == "-" {
+				name = "standard input"
+			}
+			want, err := readSetup(name, in)
 			if err != nil {
 				return err
 			}
@@ -75,90 +72,6 @@ the state's bucket.` + boundaryHelp,
 			})
 		},
 	}
-}
-
-// A setup is the contents of the file of kvctl apply.
-type setup struct {
-	namespaces []namespaceSetup
-	grants     map[string][]admin.Grant // by service account; nil leaves all grants as they are
-}
-
-// A namespaceSetup is one namespace in the file of kvctl apply.
-type namespaceSetup struct {
-	Name     string `yaml:"-"`
-	Origin   string
-	Writable bool
-	// RollbackAfter is nil if the file leaves the setting as it is.
-	RollbackAfter *time.Duration `yaml:"rollbackAfter"`
-}
-
-func readSetup(in io.Reader) (setup, error) {
-	var file struct {
-		Namespaces map[string]namespaceSetup
-		Grants     yaml.Node // unlike a map, it tells an empty "grants:" from none
-	}
-	decoder := yaml.NewDecoder(in)
-	decoder.KnownFields(true)
-	if err := decoder.Decode(&file); err != nil {
-		return setup{}, usagef("read the namespaces and grants: %w", err)
-	}
-	var s setup
-	for _, name := range slices.Sorted(maps.Keys(file.Namespaces)) {
-		ns := file.Namespaces[name]
-		ns.Name = name
-		if ns.Origin != "" {
-			url, err := objecturl.ParseDir(ns.Origin)
-			if err != nil {
-				return setup{}, usagef("the origin of namespace %s: %w", name, err)
-			}
-			ns.Origin = url
-		}
-		s.namespaces = append(s.namespaces, ns)
-	}
-	if file.Grants.IsZero() {
-		return s, s.checkNesting()
-	}
-	var byAccount map[string][]string
-	if err := file.Grants.Decode(&byAccount); err != nil {
-		return setup{}, usagef("read the grants: %w", err)
-	}
-	s.grants = map[string][]admin.Grant{}
-	for account, texts := range byAccount {
-		for _, text := range texts {
-			grant, err := parseGrant(text)
-			if err != nil {
-				return setup{}, err
-			}
-			if hasGrantOn(s.grants[account], grant.Namespace) {
-				return setup{}, usagef("%s has two grants on %s; write one, as in %[2]s:read,write", account, grant.Namespace)
-			}
-			s.grants[account] = append(s.grants[account], grant)
-		}
-	}
-	return s, s.checkNesting()
-}
-
-// checkNesting fails if one of the file's URLs lies inside another.
-func (s setup) checkNesting() error {
-	users := map[string]string{} // describes a use of each URL
-	for _, account := range slices.Sorted(maps.Keys(s.grants)) {
-		for _, g := range s.grants[account] {
-			users[g.Namespace] = "a grant of " + account
-		}
-	}
-	for _, ns := range s.namespaces {
-		users[ns.Origin] = "namespace " + ns.Name
-	}
-	// In sorted order, a URL is followed by those inside it.
-	outer := ""
-	for _, url := range slices.Sorted(maps.Keys(users)) {
-		if objecturl.Is(outer) && strings.HasPrefix(url, outer) {
-			return usagef("%s (%s) lies inside %s (%s); use the same URL for both, "+
-				"or replace %[3]s with %[1]s and the directories beside it", url, users[url], outer, users[outer])
-		}
-		outer = url
-	}
-	return nil
 }
 
 func hasGrantOn(grants []admin.Grant, namespace string) bool {

@@ -119,7 +119,7 @@ func TestApplyIsJudgedByItsResult(t *testing.T) {
 				b.Put("p/a/sample", nil)
 				b.mustRun("token create other --grant s3://b/taken:read")
 				apply := func(file string, a setupClient) error {
-					s, err := readSetup(strings.NewReader(file))
+					s, err := readSetup("setup.yaml", strings.NewReader(file))
 					require.NoError(t, err)
 					return s.apply(t.Context(), a)
 				}
@@ -157,7 +157,7 @@ func TestApplyTimesOutWaitingForUploads(t *testing.T) {
 }
 
 func TestApplyReadsRollbackAfter(t *testing.T) {
-	s, err := readSetup(strings.NewReader(`{"namespaces": {"a": {"rollbackAfter": "5m"}, "b": {}}}`))
+	s, err := readSetup("setup.yaml", strings.NewReader(`{"namespaces": {"a": {"rollbackAfter": "5m"}, "b": {}}}`))
 	require.NoError(t, err)
 	require.Equal(t, []namespaceSetup{{Name: "a", RollbackAfter: new(5 * time.Minute)}, {Name: "b"}}, s.namespaces)
 }
@@ -175,7 +175,7 @@ func TestApplyRejectsBadFiles(t *testing.T) {
 		`namespaces: {a: {origin: "s3://b"}, b: {origin: "s3://b/p"}}`,
 		`{namespaces: {a: {origin: "s3://b/p"}}, grants: {team/x: ["s3://b/p/a:read"]}}`,
 	} {
-		_, err := readSetup(strings.NewReader(file))
+		_, err := readSetup("setup.yaml", strings.NewReader(file))
 		require.ErrorAs(t, err, new(cliflags.UsageError), file)
 	}
 }

@@ -118,7 +118,7 @@ func (t *waitReporter) report(w admin.WaitInfo) {
 
 func (t *waitReporter) print(w admin.WaitInfo) {
 	if w.Uploads {
-		_, _ = fmt.Fprintf(t.out, "%s: waiting for uploads (%v elapsed): %v\n",
+		_, _ = terminal.Fprintf(t.out, "%s: waiting for uploads (%v elapsed): %v\n",
 			t.command, w.Elapsed.Round(time.Second), w.Err)
 		return
 	}
@@ -132,7 +132,7 @@ func (t *waitReporter) print(w admin.WaitInfo) {
 	}
 	// The message below can be printed without synchronizing with the progress display, because
 	// that display either prints whole lines or redraws itself.
-	_, _ = fmt.Fprintf(t.out, "%s: waiting for %s (operation: %s; %v of the %v timeout elapsed): %v\n",
+	_, _ = terminal.Fprintf(t.out, "%s: waiting for %s (operation: %s; %v of the %v timeout elapsed): %v\n",
 		t.command, awaited, w.Op, w.Elapsed.Round(time.Second), (w.Elapsed + w.Remaining).Round(time.Second), w.Err)
 }
 
@@ -169,14 +169,14 @@ func (s *settings) backup(cmd *cobra.Command, file string, overwrite bool) error
 	}
 	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
 		if n := backlogs[name].Changes; n > 0 {
-			fmt.Fprintf(cmd.ErrOrStderr(),
+			terminal.Fprintf(cmd.ErrOrStderr(),
 				"warning: neither the backup nor the origin has the last %s of %s; run kvctl -n %s flush\n",
 				plural(uint64(n), "change"), objecturl.Describe(name), shellword.Quote(name))
 		}
 	}
 	for _, ns := range b.cluster.GetNamespaces() {
 		if ns.GetEvict() {
-			fmt.Fprintf(cmd.ErrOrStderr(),
+			terminal.Fprintf(cmd.ErrOrStderr(),
 				"note: namespace %s evicts, so the backup has its settings but none of its values\n", ns.GetName())
 		}
 	}
@@ -203,7 +203,7 @@ func (s *settings) printBackup(cmd *cobra.Command, file string, b *backupRun, el
 			FileBytes:  b.out.size,
 		}))
 	}
-	_, err := fmt.Fprintf(cmd.ErrOrStderr(), "backed up cluster %s: %s, %s, %s (file size %s) in %v\n",
+	_, err := terminal.Fprintf(cmd.ErrOrStderr(), "backed up cluster %s: %s, %s, %s (file size %s) in %v\n",
 		b.cluster.GetClusterId(), plural(b.end.GetShards(), "shard"),
 		plural(b.end.GetKeys(), "key"), humanize.IBytes(b.end.GetBytes()), humanize.IBytes(uint64(b.out.size)),
 		elapsed.Round(time.Millisecond))

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -9,6 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/base/parse"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
@@ -73,7 +76,7 @@ is wrong, a card violates an assumption or there is another problem.`,
 			if err := checkReportFile(f.file); err != nil {
 				return err
 			}
-			progress := func(step string) { fmt.Fprintln(cmd.ErrOrStderr(), "bench:", step) }
+			progress := func(step string) { terminal.Fprintln(cmd.ErrOrStderr(), "bench:", step) }
 			if len(f.hosts) > 0 {
 				return s.benchHosts(cmd, f, progress)
 			}
@@ -85,7 +88,7 @@ is wrong, a card violates an assumption or there is another problem.`,
 	fs.DurationVar(&f.duration, "duration", time.Second, "length of each measurement")
 	fs.UintSliceVar(&f.nodes, "nodes", nil,
 		"IDs of the nodes whose paths are measured, as ID,...; by default, as many as fit in 10s")
-	// A StringSlice would take an empty list for no flag, and drop everything after a newline.
+	// A StringSlice would take an empty list for no flag.
 	fs.StringArrayVar(&f.hosts, "hosts", nil, "`hosts` to measure with a temporary cluster, as [USER@]HOST[:PORT],...")
 	fs.StringVar(&f.launcher, "launcher", "ssh -o BatchMode=yes", "command that runs a program on the host named after it")
 	fs.StringVar(&f.file, "file", "", reportFileUsage)
@@ -107,11 +110,21 @@ func (f benchFlags) check() error {
 // siteHosts parses --hosts.
 func (f benchFlags) siteHosts() ([]doctor.SiteHost, error) {
 	list := strings.Join(f.hosts, ",")
+	invalid := func(err error) error {
+		return usagef("--hosts %s: %w; list the hosts as [USER@]HOST[:PORT],...", parse.Quote(list), err)
+	}
+	entries, err := parse.Words(list)
+	if err != nil {
+		return nil, invalid(err)
+	}
+	if len(entries) == 0 {
+		return nil, invalid(errors.New("the list is empty"))
+	}
 	var hosts []doctor.SiteHost
-	for entry := range strings.SplitSeq(list, ",") {
+	for _, entry := range entries {
 		host, err := doctor.ParseSiteHost(entry)
 		if err != nil {
-			return nil, usagef("--hosts %q: %w; list the hosts as [USER@]HOST[:PORT],...", list, err)
+			return nil, invalid(err)
 		}
 		hosts = append(hosts, host)
 	}

@@ -13,7 +13,7 @@ import (
 
 func TestBenchRejectsHosts(t *testing.T) {
 	n := newFakeNode(t)
-	for _, hosts := range []string{"", "-oProxyCommand=id,b", "a:32500,,b", "a,b:x", "a\nb"} {
+	for _, hosts := range []string{"", "-oProxyCommand=id,b", "a:32500,,b", "a,b:x", "a;b"} {
 		_, progress, err := n.run(t, nil, "bench", "--launcher=false", "--hosts="+hosts)
 		require.Equal(t, exitUsage, exitCode(err), "%q: %v", hosts, err)
 		require.Empty(t, progress)

@@ -96,7 +96,7 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 		j.tasks.Wait()
 		j.progress.finish()
 		if err == nil && j.ctx.Err() == nil {
-			err = s.flushTargets(ctx, c)
+			err = s.awaitUploads(ctx, c)
 		}
 
 		n := j.counts
@@ -108,7 +108,7 @@ func (s *settings) runJob(cmd *cobra.Command, verb string, produce func(*job) er
 			_ = printJSON(cmd.OutOrStdout(), n) // execute reports write errors
 		} else {
 			out := terminal.NewWriter(cmd.OutOrStdout())
-			fmt.Fprintf(out, "%s %s (%s) in %.1fs, %s/s; %d unchanged, %d skipped, %d failed\n",
+			terminal.Fprintf(out, "%s %s (%s) in %.1fs, %s/s; %d unchanged, %d skipped, %d failed\n",
 				verb, plural(n.Done, "key"), humanize.IBytes(n.Bytes), n.Seconds,
 				humanize.IBytes(uint64(float64(n.Bytes)/n.Seconds)), n.Unchanged, n.Skipped, n.Failed)
 		}

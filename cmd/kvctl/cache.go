@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -62,7 +63,7 @@ func (s *settings) explainJob(j kvd.Job, err error) error {
 // warnSkipped reports the names in an origin that a listing has omitted.
 func warnSkipped(cmd *cobra.Command, skipped int64, example string) {
 	if skipped > 0 {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", skippedError(kvd.Skipped{Count: skipped, Example: example}))
+		terminal.Fprintln(cmd.ErrOrStderr(), "warning:", skippedError(kvd.Skipped{Count: skipped, Example: example}))
 	}
 }
 

@@ -11,13 +11,16 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/fileperm"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/base/pki"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
 
@@ -56,7 +59,11 @@ again.`,
   kvctl cert node '*.kvd.example.com'
   kvctl cert node 10.0.0.4 --name kvd4
   kvctl cert node --renew`,
-		RunE: func(cmd *cobra.Command, hosts []string) error {
+		RunE: func(cmd *cobra.Command, args []string) error {
+			hosts, err := parse.Words(strings.Join(args, " "))
+			if err != nil {
+				return usagef("HOST: %w", err)
+			}
 			if c.renew {
 				current, err := certHosts(filepath.Join(c.dir, name, pki.CertFile))
 				if err != nil {
@@ -93,7 +100,7 @@ require client certificates.`,
 
 // readCertificate returns the first certificate in a file.
 func readCertificate(path string) (*x509.Certificate, error) {
-	data, err := os.ReadFile(path)
+	data, err := pki.ReadPEM(path)
 	if err != nil {
 		return nil, err
 	}
@@ -137,7 +144,7 @@ func certHosts(path string) ([]string, error) {
 // argument is invalid.
 func (c *certSettings) issue(cmd *cobra.Command, name string, hosts []string) error {
 	out := filepath.Join(c.dir, name)
-	lifetime, err := parseDays(c.expires)
+	lifetime, err := parseLifetime(c.expires)
 	switch _, statErr := os.Stat(out); {
 	case err != nil:
 		return err
@@ -181,8 +188,8 @@ func (c *certSettings) issue(cmd *cobra.Command, name string, hosts []string) er
 func (c *certSettings) loadCA(files map[string][]byte, create bool) (pki.KeyPair, error) {
 	certPath := filepath.Join(c.dir, pki.CAFile)
 	keyPath := filepath.Join(c.dir, caKeyFile)
-	cert, certErr := os.ReadFile(certPath)
-	key, keyErr := os.ReadFile(keyPath)
+	cert, certErr := pki.ReadPEM(certPath)
+	key, keyErr := pki.ReadPEM(keyPath)
 	if create && errors.Is(certErr, fs.ErrNotExist) && errors.Is(keyErr, fs.ErrNotExist) {
 		ca, err := pki.NewCA()
 		files[certPath], files[keyPath] = ca.Cert, ca.Key
@@ -198,7 +205,7 @@ func (c *certSettings) loadCA(files map[string][]byte, create bool) (pki.KeyPair
 // to the files map, which the caller writes to disk.
 func (c *certSettings) loadRootToken(files map[string][]byte) ([]byte, error) {
 	path := filepath.Join(c.dir, pki.RootTokenFile)
-	token, err := os.ReadFile(path)
+	token, err := parse.ReadText(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		token = []byte(admin.NewRootToken() + "\n")
 		files[path] = token
@@ -217,7 +224,7 @@ func (c *certSettings) checkRootTokenCopies(token []byte) error {
 	}
 	for _, dir := range dirs {
 		path := filepath.Join(dir, pki.RootTokenFile)
-		other, err := os.ReadFile(path)
+		other, err := parse.ReadText(path)
 		if errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
@@ -249,11 +256,14 @@ func writeCredential(path string, data []byte) error {
 }
 
 func (c *certSettings) report(cmd *cobra.Command, dir string, expires time.Time, node bool) error {
-	usage := fmt.Sprintf("  client:    export KVD_CA=%s KVD_CERT=%s KVD_KEY=%s",
-		filepath.Join(dir, pki.CAFile), filepath.Join(dir, pki.CertFile), filepath.Join(dir, pki.KeyFile))
+	usage := terminal.Multiline{fmt.Sprintf("  client:    export KVD_CA=%s KVD_CERT=%s KVD_KEY=%s",
+		filepath.Join(dir, pki.CAFile), filepath.Join(dir, pki.CertFile), filepath.Join(dir, pki.KeyFile))}
 	if node {
-		usage = fmt.Sprintf("  nodes:     kvd start --credentials %s ...\n  operator:  export KVD_CA=%s KVD_TOKEN_FILE=%s",
-			dir, filepath.Join(c.dir, pki.CAFile), filepath.Join(c.dir, pki.RootTokenFile))
+		usage = terminal.Multiline{
+			fmt.Sprintf("  nodes:     kvd start --credentials %s ...", dir),
+			fmt.Sprintf("  operator:  export KVD_CA=%s KVD_TOKEN_FILE=%s",
+				filepath.Join(c.dir, pki.CAFile), filepath.Join(c.dir, pki.RootTokenFile)),
+		}
 	}
 	result := map[string]string{"directory": dir, "expires": expires.Format(time.RFC3339)}
 	return c.printResult(cmd, result, "created %s, valid until %s\n%s", dir, expires.Format(time.DateOnly), usage)

@@ -2,7 +2,6 @@ package main
 
 import (
 	"encoding/pem"
-	"os"
 	"path/filepath"
 	"slices"
 
@@ -52,7 +51,7 @@ func (c *certSettings) caFile() string { return filepath.Join(c.dir, pki.CAFile)
 
 // renewCA does not need the previous key, so it can be repeated after a failure, or after the loss of that key.
 func (c *certSettings) renewCA() error {
-	earlier, err := os.ReadFile(c.caFile())
+	earlier, err := pki.ReadPEM(c.caFile())
 	if err != nil {
 		return errNoCA(err)
 	}

@@ -22,7 +22,7 @@ func TestCert(t *testing.T) {
 		return b
 	}
 	for _, args := range []string{
-		"node", "node a:7400", "node a,b", "node a --name ../x", "node a --expires 9999d", "node a --renew", "client alice",
+		"node", "node a:7400", "node a;b", "node a --name ../x", "node a --expires 9999d", "node a --renew", "client alice",
 	} {
 		require.Equal(t, exitUsage, exitCode(run(args)), args)
 		require.NoDirExists(t, "certs", args)

@@ -32,7 +32,8 @@ To change these attributes of a key, copy the key onto itself.
 With --prefix, copy every key that starts with SOURCE, and replace that part of
 the key with DESTINATION. For example, kvctl cp --prefix a/ b/ copies a/x to
 b/x. Each key is copied atomically, but the set of keys is not. Keys that
-already match are not written again, so a second run resumes the first.` + transferHelp + uploadHelp,
+already match are not written again, so a second run resumes the first.` +
+			literalHelp + transferHelp + uploadHelp,
 		Example: `  kvctl cp s3://bucket/runs/100 s3://bucket/runs/best
   kvctl cp ckpt/200 ckpt/best --if-version 41
   kvctl cp --prefix run-7/ run-8/ --if-absent`,
@@ -54,7 +55,7 @@ With --prefix, rename every key that starts with SOURCE, and replace that part
 of the key with DESTINATION. Readers can see some keys renamed and others not. A
 second run resumes the first. In a bucket, the command stops with exit code 4 at
 a source key that was rewritten in the meantime, and keeps the source keys that
-were written before that key.` + transferHelp + uploadHelp,
+were written before that key.` + literalHelp + transferHelp + uploadHelp,
 		Example: `  kvctl mv ckpt/100.tmp ckpt/100 --if-absent
   kvctl mv --prefix s3://bucket/runs/staging s3://bucket/runs/final`,
 	})
@@ -64,6 +65,12 @@ were written before that key.` + transferHelp + uploadHelp,
 func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command {
 	flags := cmd.Flags()
 	prefix := flags.Bool("prefix", false, "treat SOURCE and DESTINATION as prefixes, or as the URLs of directories")
+	var literal literalFlag
+	literal.register(cmd)
+	skipInvalid := new(bool)
+	if !rename {
+		flags.BoolVar(skipInvalid, "skip-invalid", false, "leave out the names that kvd cannot serve, instead of failing")
+	}
 	write := addWriteFlags(flags, "DESTINATION")
 	sourceVersion := flags.Uint64("if-source-version", 0, "write only if SOURCE has this version")
 	flags.Lookup("ttl").Usage = "time to live (default: until SOURCE expires)"
@@ -72,6 +79,9 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		src, dst := args[0], args[1]
 		if strings.HasPrefix(dst, "./") || strings.HasPrefix(dst, "../") {
 			return usagef("%q looks like a file, but DESTINATION is a key; to write files, use kvctl get or dump", dst)
+		}
+		if err := literal.check(s); err != nil {
+			return err
 		}
 		opts, err := write.options()
 		if err != nil {
@@ -92,7 +102,10 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		}
 		if !*prefix {
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, sdk *core.Client) error {
-				info, err := c.copyAndFlush(ctx, sdk, []byte(src), []byte(dst))
+				info, err := c.copySingle(ctx, sdk, []byte(src), []byte(dst))
+				if err == nil {
+					err = s.awaitUploads(ctx, sdk)
+				}
 				if err != nil {
 					return fmt.Errorf("%s %q %q: %w", cmd.Name(), src, dst, err)
 				}
@@ -117,9 +130,12 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 				if err := c.checkBoundaries(j.client, src, dst); err != nil {
 					return err
 				}
-				items, err := c.listSources(j, src)
+				items, err := c.listSources(j, src, *skipInvalid)
 				if err != nil {
 					return err
+				}
+				if err := literal.mode().CheckCopy(items, []byte(src), []byte(dst)); err != nil {
+					return withLiteralRemedy(err)
 				}
 				found = len(items) > 0
 				return c.inOrder(j, items, src, dst)
@@ -158,17 +174,12 @@ func (c copier) copy(ctx context.Context, sdk *core.Client, src, dst []byte) (kv
 	return sdk.Copy(ctx, src, dst, c.opts...)
 }
 
-// copyAndFlush copies or renames a single key.
-func (c copier) copyAndFlush(ctx context.Context, sdk *core.Client, src, dst []byte) (kvd.Info, error) {
-	write := c.copy
+// copySingle copies or renames the only key of a command.
+func (c copier) copySingle(ctx context.Context, sdk *core.Client, src, dst []byte) (kvd.Info, error) {
 	if c.rename && c.unordered && !bytes.Equal(src, dst) { // Rename refuses equal keys
-		write = c.renameUnordered
+		return c.renameUnordered(ctx, sdk, src, dst)
 	}
-	info, err := write(ctx, sdk, src, dst)
-	if err != nil {
-		return kvd.Info{}, err
-	}
-	return info, c.flush(ctx, sdk)
+	return c.copy(ctx, sdk, src, dst)
 }
 
 // renameUnordered is like Client.Rename, but deletes the source only once the bucket has the destination.
@@ -205,12 +216,17 @@ func (c copier) checkBoundaries(sdk *core.Client, src, dst string) error {
 }
 
 // listSources lists the keys with a prefix in the order of their writes. A rename fails if that
-// omits any names, because it would split the directory in two.
-func (c copier) listSources(j *job, prefix string) ([]kvd.Item, error) {
+// omits any names, because it would split the directory in two. So does a copy, unless skipInvalid is set.
+func (c copier) listSources(j *job, prefix string, skipInvalid bool) ([]kvd.Item, error) {
 	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix), nil)
 	if err == nil && c.rename && skipped.Count > 0 {
 		return nil, fmt.Errorf("mv %q would leave behind %s that kvd cannot serve, such as %s; "+
 			"fix that in the bucket, or rename the directory there",
+			prefix, plural(uint64(skipped.Count), "name"), skipped.Example)
+	}
+	if err == nil && !skipInvalid && skipped.Count > 0 {
+		return nil, fmt.Errorf("cp %q would omit %s that kvd cannot serve, such as %s; "+
+			"fix that in the bucket, or pass --skip-invalid to do without them",
 			prefix, plural(uint64(skipped.Count), "name"), skipped.Example)
 	}
 	j.warnSkipped(skipped)

@@ -2,16 +2,15 @@ package main
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"os"
 
-	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -24,7 +23,7 @@ type doctorFlags struct {
 	local bool
 	file  string
 	reads int
-	arena string
+	arena cliflags.Bytes
 }
 
 func newDoctor(s *settings) *cobra.Command {
@@ -56,11 +55,7 @@ exit code.`,
 			if f.reads < 1 || f.reads > 1_000_000 {
 				return usagef("--reads %d: must be between 1 and 1000000", f.reads)
 			}
-			arenaBytes, err := humanize.ParseBytes(cmp.Or(f.arena, "0"))
-			if err != nil {
-				return usagef("--arena-size %q: expected a size such as 16GiB", f.arena)
-			}
-			req := doctor.Requirements{RequireRDMA: s.rdma, ArenaBytes: arenaBytes}
+			req := doctor.Requirements{RequireRDMA: s.rdma, ArenaBytes: uint64(f.arena)}
 			return s.examineHost(cmd, f, req)
 		},
 	}
@@ -70,7 +65,7 @@ exit code.`,
 	fs.StringVar(&f.file, "file", "", reportFileUsage)
 	fs.IntVar(&f.reads, "reads", doctor.DefaultReads,
 		"number of test reads used to measure the latency of each transport to each node")
-	fs.StringVar(&f.arena, "arena-size", "", "check that this host can run a node with this arena size")
+	fs.Var(&f.arena, "arena-size", "check that this host can run a node with this arena size")
 	return cmd
 }
 

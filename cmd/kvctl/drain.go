@@ -198,11 +198,13 @@ func (p *drainProgress) Waiting(left drain.Remaining) {
 	if p.total > 0 {
 		share = fmt.Sprintf(" (%d of %s left)", count, plural(p.total, noun))
 	}
-	p.waiting.Do(func() { fmt.Fprintf(p.out, "node %d still has %s%s%s\n", p.node, left, share, left.Why()) })
+	p.waiting.Do(func() { terminal.Fprintf(p.out, "node %d still has %s%s%s\n", p.node, left, share, left.Why()) })
 }
 
 func (p *drainProgress) PollFailed(err error) {
-	p.failed.Do(func() { fmt.Fprintf(p.out, "node %d: failed to check the progress of the drain: %v\n", p.node, err) })
+	p.failed.Do(func() {
+		terminal.Fprintf(p.out, "node %d: failed to check the progress of the drain: %v\n", p.node, err)
+	})
 }
 
 // confirm prompts for confirmation unless the yes parameter (the --yes flag) is true. It fails if
@@ -215,7 +217,7 @@ func confirm(cmd *cobra.Command, yes bool, question string) error {
 	if !terminal.Is(in) {
 		return usagef("cannot ask for confirmation without a terminal; pass --yes to %s", question)
 	}
-	fmt.Fprintf(cmd.ErrOrStderr(), "%s? [y/N] ", question)
+	terminal.Fprintf(cmd.ErrOrStderr(), "%s? [y/N] ", question)
 	line, err := bufio.NewReader(&contextReader{ctx: cmd.Context(), r: in}).ReadString('\n')
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err

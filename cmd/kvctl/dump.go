@@ -25,6 +25,7 @@ const maxDumpWindows = 8
 
 func newDump(s *settings) *cobra.Command {
 	var revision string
+	var skipInvalid bool
 	cmd := &cobra.Command{
 		Use:   "dump (URL | PREFIX) DIR",
 		Short: "Write the values under a prefix to files",
@@ -42,7 +43,8 @@ Under a URL that no client writes to, all values come from one revision, even if
 the bucket changes during the dump.
 
 Nothing is written outside DIR. A key that is not a plain relative path, such as
-../a, is reported as failed.`,
+../a, is reported as failed. If the bucket has a name under the URL that kvd
+cannot serve, such as a//b, the command fails before it writes any file.`,
 		Example: `  kvctl dump s3://bucket/imagenet/train ./train
   kvctl -n checkpoints dump "" ./checkpoints`,
 		Args: exactArgs("PREFIX", "DIR"),
@@ -72,6 +74,11 @@ Nothing is written outside DIR. A key that is not a plain relative path, such as
 				if err != nil {
 					return err
 				}
+				if !skipInvalid {
+					if err := checkNames(j.ctx, view, prefix); err != nil {
+						return err
+					}
+				}
 				j.client = view
 				if view.Origin() != "" {
 					nodes := int64(min(len(view.Stats().Peers), maxDumpWindows))
@@ -100,6 +107,8 @@ Nothing is written outside DIR. A key that is not a plain relative path, such as
 		},
 	}
 	addRevisionFlag(cmd, &revision)
+	cmd.Flags().BoolVar(&skipInvalid, "skip-invalid", false,
+		"leave out the names that kvd cannot serve, instead of failing")
 	return cmd
 }
 
@@ -135,6 +144,24 @@ func (s *settings) dumpSource(ctx context.Context, c *core.Client, revision, pre
 		return nil, errNoKeys(c, prefix)
 	}
 	return c.At(ctx, listing.Revision(), core.ForPrefix([]byte(prefix)))
+}
+
+// checkNames returns an error if c's listing of a prefix omits names that the origin has.
+func checkNames(ctx context.Context, c *core.Client, prefix string) error {
+	if c.Origin() == "" {
+		return nil
+	}
+	var skipped kvd.Skipped
+	for _, err := range c.List(ctx, []byte(prefix), core.KeysOnly(), core.CountSkipped(&skipped)) {
+		if err != nil {
+			return err
+		}
+	}
+	if skipped.Count == 0 {
+		return nil
+	}
+	return fmt.Errorf("the bucket has %s that kvd cannot serve, such as %s; fix them in the bucket, "+
+		"or pass --skip-invalid to do without them", plural(uint64(skipped.Count), "name"), skipped.Example)
 }
 
 // dumper writes values to files. It opens them through an os.Root, so that symbolic links cannot

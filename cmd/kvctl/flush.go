@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/shellword"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -37,6 +38,8 @@ codes:
 
   1  a write has lost its data, a rollback has discarded changes under URL, or
      a recovery or restore may have lost changes
+  3  the cluster has never accepted a write under URL, and has no --state; the
+     URL may be mistyped, or the cluster may have lost its disks
   4  the bucket has a conflicting change
   5  --wait or --timeout has expired
   6  the bucket denies access
@@ -80,18 +83,38 @@ func (s *settings) flush(ctx context.Context, cmd *cobra.Command, c *core.Client
 	noteReplaced(cmd.ErrOrStderr(), p.left, c.Origin(), c.Prefix()+string(prefix))
 	result := map[string]any{"origin": url, "changes": p.first.Changes, "bytes": p.first.Bytes}
 	if p.first.Changes == 0 {
-		return s.printResult(cmd, result, "%s is up to date", url)
+		return s.reportNothingToFlush(ctx, cmd, c, prefix, result)
 	}
 	return s.printResult(cmd, result, "flushed %s to %s in %v",
 		backlogText(p.first), url, time.Since(start).Round(time.Millisecond))
 }
 
+// reportNothingToFlush ends a flush that has found no changes. The bucket is up to date only if the
+// cluster is the one that took the writes, and if the URL is the one that was written.
+func (s *settings) reportNothingToFlush(
+	ctx context.Context, cmd *cobra.Command, c *core.Client, prefix []byte, result map[string]any,
+) error {
+	url := c.Origin() + c.Prefix()
+	history, err := c.WriteHistory(ctx, prefix)
+	switch {
+	case err != nil:
+		return err
+	case history.Written:
+		return s.printResult(cmd, result, "%s is up to date", url)
+	case history.HasState:
+		return s.printResult(cmd, result, "this cluster has accepted no write under %s%s", url, prefix)
+	}
+	return commandError{code: exitNotFound, error: fmt.Errorf("flush: this cluster has no record of a write under %s%s; "+
+		"check the URL and the endpoints; if they are right and the cluster has lost its disks, "+
+		"then the bucket lacks what awaited upload, so look for the last complete checkpoint there", url, prefix)}
+}
+
 // uploadHelp ends the help of the commands that call flushTargets.
 const uploadHelp = `
 
-Given a URL, the command returns when the bucket has the change. If the upload
-fails or times out, a cluster keeps trying to upload the change. With -n, the
-command returns as soon as the cluster has the change.`
+The command returns when the bucket has the change. If the upload fails or times
+out, a cluster keeps trying to upload the change. With -n and
+KVD_WAIT_FOR_UPLOADS=0, the command returns as soon as the cluster has it.`
 
 // flushTargets waits until the bucket has the changes of the keys and directories that the command's URL
 // arguments name, whoever made them. Nothing else orders those changes with a script's next command.
@@ -130,7 +153,7 @@ func noteReplaced(out io.Writer, b kvd.Backlog, origin, prefix string) {
 	if b.Replaced == 0 || !strings.HasPrefix(b.LastReplaced, prefix) {
 		return
 	}
-	fmt.Fprintf(out, "note: in all of %s, kvd has so far replaced %s that other programs wrote, most recently %s\n",
+	terminal.Fprintf(out, "note: in all of %s, kvd has so far replaced %s that other programs wrote, most recently %s\n",
 		origin, plural(uint64(b.Replaced), "object"), printableKey([]byte(b.LastReplaced)))
 }
 
@@ -171,7 +194,7 @@ func (s *settings) warnOfBacklogs(ctx context.Context, out io.Writer, a *admin.C
 	backlogs, _ := a.Backlogs(ctx) // the warning is a courtesy
 	for _, name := range slices.Sorted(maps.Keys(backlogs)) {
 		if b := backlogs[name]; b.Changes > 0 {
-			fmt.Fprintf(out, "warning: the bucket of %s lacks %s; "+
+			terminal.Fprintf(out, "warning: the bucket of %s lacks %s; "+
 				"run kvctl -n %s flush before you stop the other nodes\n",
 				objecturl.Describe(name), backlogText(kvd.Backlog(b)), shellword.Quote(name))
 		}
@@ -309,14 +332,14 @@ func (s *settings) rollBack(ctx context.Context, cmd *cobra.Command, c *core.Cli
 		return err
 	}
 	if plan.Earlier > 0 {
-		fmt.Fprintf(out, "waiting until %s has %s\n", url, plural(uint64(plan.Earlier), "earlier change"))
+		terminal.Fprintf(out, "waiting until %s has %s\n", url, plural(uint64(plan.Earlier), "earlier change"))
 	}
 	waiting, cancel := s.waitContext(cmd)
 	defer cancel()
 	if err := c.RollBack(waiting, plan); err != nil {
 		return err
 	}
-	fmt.Fprintf(out, "note: restart the job and its mounts, which are now fenced, "+
+	terminal.Fprintf(out, "note: restart the job and its mounts, which are now fenced, "+
 		"and then run kvctl resolve %s --acknowledge\n", shellword.Quote(url))
 	return s.printResult(cmd, plan, "discarded %s; those files are now as %s has them", amount, url)
 }
@@ -326,15 +349,15 @@ func printRollback(out io.Writer, plan core.Rollback) {
 		key := printableKey([]byte(c.Key))
 		switch {
 		case c.Delete:
-			fmt.Fprintf(out, "delete  %s\n", key)
+			terminal.Fprintf(out, "delete  %s\n", key)
 		case c.Lost:
-			fmt.Fprintf(out, "write   %s (%s, lost)\n", key, sizeText(c.Size))
+			terminal.Fprintf(out, "write   %s (%s, lost)\n", key, sizeText(c.Size))
 		default:
-			fmt.Fprintf(out, "write   %s (%s)\n", key, sizeText(c.Size))
+			terminal.Fprintf(out, "write   %s (%s)\n", key, sizeText(c.Size))
 		}
 	}
 	if more := plan.Changes - int64(len(plan.Listed)); more > 0 {
-		fmt.Fprintf(out, "and %d more\n", more)
+		terminal.Fprintf(out, "and %d more\n", more)
 	}
 }
 

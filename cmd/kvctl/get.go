@@ -153,11 +153,11 @@ func (g getter) getPrefix(ctx context.Context, c *core.Client, prefix string) er
 			continue
 		}
 		found = true
-		fmt.Fprintln(labels, printableKey(it.Key))
+		terminal.Fprintln(labels, printableKey(it.Key))
 		if err := g.getKey(ctx, c, string(it.Key)); err != nil {
 			return err
 		}
-		fmt.Fprintln(labels)
+		terminal.Fprintln(labels)
 	}
 	warnSkipped(g.command, skipped.Count, skipped.Example)
 	if !found {
@@ -218,7 +218,7 @@ func (g getter) writeValue(key string, r *core.Reader) error {
 		err := write(io.MultiWriter(cmd.OutOrStdout(), &line))
 		// Whatever follows must start on a line of its own, and the value must stay exact.
 		if line.open && !g.prefix && (g.explain || terminal.Is(cmd.OutOrStdout())) {
-			fmt.Fprintln(cmd.ErrOrStderr())
+			terminal.Fprintln(cmd.ErrOrStderr())
 		}
 		return err
 	case r.Size() > maxJSONValue:
@@ -290,18 +290,18 @@ func explainRead(w io.Writer, st kvd.Stats) {
 	subject := ""
 	if n := st.Chunks; n != (kvd.ChunkStats{}) {
 		subject = "lookup "
-		fmt.Fprintf(w, "data: %s\n", describeBytes(st.Bytes))
-		fmt.Fprintf(w, "chunks: %d from memory, %d from disk, %d from other nodes, %d from the bucket\n",
+		terminal.Fprintf(w, "data: %s\n", describeBytes(st.Bytes))
+		terminal.Fprintf(w, "chunks: %d from memory, %d from disk, %d from other nodes, %d from the bucket\n",
 			n.Resident+n.Memory, n.Disk, n.Peer, n.Origin)
 	}
 	for _, g := range st.Gets {
-		fmt.Fprintf(w, "%sserved via %s (%s)\n", subject, g.Transport, g.Consistency)
+		terminal.Fprintf(w, "%sserved via %s (%s)\n", subject, g.Transport, g.Consistency)
 	}
 	if steps := describeSteps(st); steps != "" {
-		fmt.Fprintf(w, "using %s\n", steps)
+		terminal.Fprintf(w, "using %s\n", steps)
 	}
 	for _, reason := range slices.Sorted(maps.Keys(st.Fallbacks)) {
-		fmt.Fprintf(w, "%sfell back to gRPC %s: %s\n", subject, plural(st.Fallbacks[reason], "time"), reason)
+		terminal.Fprintf(w, "%sfell back to gRPC %s: %s\n", subject, plural(st.Fallbacks[reason], "time"), reason)
 	}
 	explainSlowTransports(w, st.Peers)
 }
@@ -336,6 +336,6 @@ func explainSlowTransports(w io.Writer, peers []kvd.PeerStats) {
 		if len(nodes[why]) > 1 {
 			subject = "nodes %s are"
 		}
-		fmt.Fprintf(w, subject+" read over %s\n", strings.Join(nodes[why], ", "), why)
+		terminal.Fprintf(w, subject+" read over %s\n", strings.Join(nodes[why], ", "), why)
 	}
 }

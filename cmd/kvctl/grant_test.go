@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/test/framework/s3test"
@@ -28,6 +29,7 @@ type slowBucket struct {
 }
 
 func withSlowBucket(t *testing.T, f func(*testing.T, *slowBucket)) {
+	t.Setenv(core.WaitForUploadsVariable, "0") // so that a put leaves its upload in progress
 	servertest.Virtual(t, func(t *testing.T) {
 		b := &slowBucket{t: t}
 		end := time.Now().Add(slowUpload)
@@ -92,7 +94,8 @@ func TestCommandsAboveABoundaryChangeNothing(t *testing.T) {
 			stderr, code := b.run(line)
 			require.Equal(t, exitDenied, code, "%s: %s", line, stderr)
 			require.Contains(t, stderr, "s3://b/p/old/runs/")
-			b.mustRun("flush s3://b")
+			stderr, code = b.run("flush s3://b")
+			require.Contains(t, []int{0, exitNotFound}, code, stderr) // The command may have written nothing at all.
 			require.Subset(t, b.Keys("p/"), keys, line)
 			for _, key := range b.Keys("p/") {
 				require.True(t, strings.Contains(key, ".kvd-") || string(b.Contents(key)) == key, "%s wrote %s", line, key)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
@@ -77,13 +78,13 @@ See docs/reference/health.md for the reason codes.`,
 }
 
 func printHealth(w io.Writer, r health.Report) error {
-	_, err := fmt.Fprintf(w, "%s: %d of %s reachable, %d of %s serving\n",
+	_, err := terminal.Fprintf(w, "%s: %d of %s reachable, %d of %s serving\n",
 		r.Verdict, r.Reachable, plural(r.Nodes, "node"), r.Serving, plural(r.Shards, "shard"))
 	if err != nil {
 		return err
 	}
 	for _, reason := range r.Reasons {
-		if _, err := fmt.Fprintf(w, "\n%s (%s):\n  %s\n", reason.Level, reason.Code, reason.Text); err != nil {
+		if _, err := terminal.Fprintf(w, "\n%s (%s):\n  %s\n", reason.Level, reason.Code, reason.Text); err != nil {
 			return err
 		}
 	}

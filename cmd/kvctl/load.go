@@ -19,6 +19,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/origin"
 )
 
 func newLoad(s *settings) *cobra.Command {
@@ -94,18 +95,22 @@ func (l *loader) loadDir(dir string) error {
 	for _, f := range files {
 		key := l.prefix + f.name
 		err := l.start(key, f.size, func() error {
-			r, err := os.Open(dir + "/" + f.name)
-			if err != nil {
-				return err
-			}
-			defer func() { _ = r.Close() }()
-			return l.store(key, io.TeeReader(r, l.progress), f.size)
+			return origin.RepeatUpload(func() error { return l.storeFile(key, dir+"/"+f.name, f.size) })
 		})
 		if err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (l *loader) storeFile(key, name string, size int64) error {
+	r, err := os.Open(name)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = r.Close() }()
+	return l.store(key, io.TeeReader(r, l.progress), size)
 }
 
 // ancestors returns the accessible directories above dir. Following a link to one of them would load
@@ -243,7 +248,8 @@ func (l *loader) copyValue(key, target string) (size int64, err error) {
 		return 0, fmt.Errorf("copy hard link target %q: %w", target, err)
 	}
 	defer func() { _ = r.Close() }()
-	return r.Size(), l.storeMember(key, r, r.Size())
+	size = r.Size()
+	return size, origin.RepeatUpload(func() error { return l.storeMember(key, io.NewSectionReader(r, 0, size), size) })
 }
 
 // storeMember stores a member of a tar archive by calling l.store. It also records whether later

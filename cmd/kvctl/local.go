@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -54,7 +55,7 @@ func (s *settings) withLocalClient(ctx context.Context, f func(context.Context, 
 
 func (s *settings) openCache(ctx context.Context) (*localcache.Handle, error) {
 	if slices.Contains(cacheCommands, s.command.Name()) {
-		fmt.Fprintln(s.command.ErrOrStderr(), localcache.Notice)
+		terminal.Fprintln(s.command.ErrOrStderr(), localcache.Notice)
 	}
 	return localcache.Open(ctx, s.namespace, localOptions())
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-// commandError is the failure of a command that kvctl has run, and whose exit code it passes on.
+// commandError is a failure with its own exit code, such as the code of a command that kvctl has run.
 type commandError struct {
 	error
 	code int

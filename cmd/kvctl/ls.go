@@ -110,7 +110,7 @@ const listPage = 500 // rows buffered to compute column widths
 
 func (s *settings) newListPrinter(cmd *cobra.Command, long, writesBack bool) *listPrinter {
 	if s.output == "json" {
-		return &listPrinter{json: json.NewEncoder(cmd.OutOrStdout()), writesBack: writesBack}
+		return &listPrinter{json: terminal.NewJSONEncoder(cmd.OutOrStdout()), writesBack: writesBack}
 	}
 	out := s.textOut(cmd)
 	detailed := long || out.Wide

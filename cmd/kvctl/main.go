@@ -56,7 +56,7 @@ func main() {
 	}
 	stop()
 	if err != nil {
-		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvctl:", err)
+		terminal.Fprintln(terminal.NewWriter(os.Stderr), "kvctl:", err)
 		os.Exit(exitCode(err))
 	}
 }
@@ -274,6 +274,7 @@ Exit codes:
 	cliflags.GroupCommands(root, "Back up and restore", newBackup(s), newRestore(s))
 	root.AddCommand(newBenchStep(s))
 	s.addRemedies(root)
+	cliflags.UseParsers(root)
 	return root
 }
 
@@ -361,6 +362,9 @@ func (s *settings) config() core.Config {
 	}}
 	cfg.Targets = s.targets
 	cfg.Env = os.Getenv
+	if s.command != nil && s.command.Flags().Changed("timeout") {
+		cfg.OriginTimeout = s.timeout // by default, a node has time to repeat a request that the bucket has lost
+	}
 	s.credentials.Apply(&cfg)
 	if s.verbose {
 		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))

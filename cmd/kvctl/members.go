@@ -236,7 +236,7 @@ func printMembers(out *terminal.Writer, rows []memberRow, gossips bool) error {
 	if err := t.Flush(); err != nil {
 		return err
 	}
-	_, err := fmt.Fprintln(out, commonProtocol(rows))
+	_, err := terminal.Fprintln(out, commonProtocol(rows))
 	return err
 }
 

@@ -179,7 +179,7 @@ func explainNoNamespace(ctx context.Context, a *admin.Client, rawURL string) err
 }
 
 func newNamespaceDrop(s *settings) *cobra.Command {
-	var yes, force bool
+	var yes, force, keepGrants bool
 	cmd := &cobra.Command{
 		Use:        "drop NAME | URL",
 		SuggestFor: []string{"del", "delete", "rm"},
@@ -187,9 +187,9 @@ func newNamespaceDrop(s *settings) *cobra.Command {
 		Long: `Permanently delete a namespace. Its memory and disk space are freed in the
 background. The objects in its origin are not affected.
 
-Grants are kept, so they also apply to a new namespace with the same name or
-URL. For example, if you drop scratch and create it again, a token with
-scratch:read can read the new namespace.
+The command removes the grants on the namespace's name, and lists them, because
+they would apply to the next namespace of that name. A token keeps its other
+grants, and is revoked if it has none. Grants on URLs and on * stay.
 
 The exit code is 4 if the origin lacks some of the namespace's writes. In that
 case, run kvctl flush first.`,
@@ -204,17 +204,47 @@ case, run kvctl flush first.`,
 				if force {
 					drop = a.ForceDropNamespace
 				}
+				// The grants go first, so that they cannot outlast the namespace if this command is killed.
+				var removed []admin.Token
+				if !keepGrants {
+					var err error
+					removed, err = a.RemoveGrants(ctx, args[0], force)
+					if errors.Is(err, kvd.ErrIncompatible) {
+						return fmt.Errorf("%w; upgrade the nodes, or revoke the tokens that kvctl token ls shows "+
+							"for the namespace, or add --keep-grants", err)
+					}
+					if err != nil {
+						return err
+					}
+				}
+				rows, lines := describeRemoved(removed)
 				if err := drop(ctx, args[0]); err != nil {
+					for _, line := range lines {
+						terminal.Fprintln(cmd.ErrOrStderr(), line)
+					}
 					return err
 				}
-				result := map[string]any{"name": args[0], "dropped": true}
-				return s.printResult(cmd, result, "dropped namespace %s", args[0])
+				result := map[string]any{"name": args[0], "dropped": true, "removed_grants": rows}
+				return s.printResult(cmd, result, "%s", append(lines, "dropped namespace "+args[0]))
 			})
 		},
 	}
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	cmd.Flags().BoolVar(&force, "force", false, "discard the writes that the origin does not have yet")
+	cmd.Flags().BoolVar(&keepGrants, "keep-grants", false, "keep the grants on the name for its next namespace")
 	return cmd
+}
+
+// describeRemoved lists the grants that tokens have lost, for JSON and as lines of text.
+func describeRemoved(tokens []admin.Token) (rows []tokenJSON, lines terminal.Multiline) {
+	rows = []tokenJSON{}
+	for _, t := range tokens {
+		row := tokenRow(t)
+		rows = append(rows, row)
+		grants := strings.Join(row.Grants, " ")
+		lines = append(lines, fmt.Sprintf("removed the grant %s of %s (ID %s)", grants, row.Name, row.ID))
+	}
+	return rows, lines
 }
 
 func newRotateKeys(s *settings) *cobra.Command {
@@ -268,7 +298,7 @@ func (s *settings) printRotated(cmd *cobra.Command, nodes []admin.RotateResult) 
 	err := t.Flush()
 	for _, n := range nodes {
 		if n.Err != nil {
-			fmt.Fprintf(out, "node %d: %v\n", n.NodeID, n.Err)
+			terminal.Fprintf(out, "node %d: %v\n", n.NodeID, n.Err)
 		}
 	}
 	return err
@@ -305,7 +335,7 @@ The lines below the table say what is left to upload to each origin.`,
 					return err
 				}
 				if len(missing) > 0 {
-					fmt.Fprintf(cmd.ErrOrStderr(), "warning: the usage figures are incomplete: no response from %s\n",
+					terminal.Fprintf(cmd.ErrOrStderr(), "warning: the usage figures are incomplete: no response from %s\n",
 						shortList(missing))
 				}
 				return s.printNamespaces(cmd, all, usage)
@@ -410,7 +440,7 @@ func (s *settings) printNamespaces(cmd *cobra.Command, all []admin.Namespace, us
 func printSettings(out *terminal.Writer, all []admin.Namespace) error {
 	t := out.Table(terminal.Text("NAME"), terminal.Text("SETTINGS"))
 	for _, n := range all {
-		t.Append(n.Name, strings.Join(append([]string{kindText(n)}, settingsOf(n)...), "\n"))
+		t.Append(n.Name, append(terminal.Multiline{kindText(n)}, settingsOf(n)...))
 	}
 	return t.Flush()
 }
@@ -432,7 +462,7 @@ func printUsage(out *terminal.Writer, all []admin.Namespace, usage map[uint32]ad
 	}
 	err := t.Flush()
 	for _, note := range notes {
-		fmt.Fprintln(out, note)
+		terminal.Fprintln(out, note)
 	}
 	return err
 }
@@ -497,7 +527,7 @@ func writesText(n admin.Namespace, u admin.Usage) string {
 
 // readsText gives the hit rate of a namespace that evicts. Where its bytes were found would say nothing about
 // the gets that found none.
-func readsText(n admin.Namespace, u admin.Usage) string {
+func readsText(n admin.Namespace, u admin.Usage) terminal.Multiline {
 	if !n.Evict {
 		return sourcesText(u)
 	}
@@ -508,10 +538,10 @@ func readsText(n admin.Namespace, u admin.Usage) string {
 	if u.Evictions > 0 {
 		lines = append(lines, plural(u.Evictions, "eviction"))
 	}
-	return strings.Join(lines, "\n")
+	return lines
 }
 
-func sourcesText(u admin.Usage) string {
+func sourcesText(u admin.Usage) terminal.Multiline {
 	var parts []string
 	total := float64(u.ReadFromMemory + u.ReadFromDisk + u.ReadFromPeer + u.ReadFromOrigin)
 	add := func(tier string, bytes uint64) {
@@ -523,7 +553,7 @@ func sourcesText(u admin.Usage) string {
 	add("disk", u.ReadFromDisk)
 	add("other nodes", u.ReadFromPeer)
 	add("origin", u.ReadFromOrigin)
-	return strings.Join(parts, "\n")
+	return parts
 }
 
 func ttlText(d time.Duration) string {

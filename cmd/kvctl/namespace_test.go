@@ -27,7 +27,7 @@ func TestNamespaceThatEvictsShowsHitRate(t *testing.T) {
 	usage := admin.Usage{ReadFromMemory: 1 << 20, Hits: 110, Misses: 890, Evictions: 765}
 	evicting := admin.Namespace{}
 	evicting.Evict = true
-	require.Equal(t, "hits 11% of 1,000 gets\n765 evictions", readsText(evicting, usage))
+	require.Equal(t, "hits 11% of 1,000 gets\n765 evictions", readsText(evicting, usage).String())
 	require.Empty(t, readsText(evicting, admin.Usage{ReadFromMemory: 1}))
-	require.Equal(t, "memory 100%", readsText(admin.Namespace{}, usage))
+	require.Equal(t, "memory 100%", readsText(admin.Namespace{}, usage).String())
 }

@@ -2,8 +2,6 @@ package main
 
 import (
 	"encoding/base64"
-	"encoding/json"
-	"fmt"
 	"io"
 	"strconv"
 	"strings"
@@ -44,7 +42,7 @@ func (s *settings) textOut(cmd *cobra.Command) *terminal.Writer {
 }
 
 func printJSON(w io.Writer, v any) error {
-	e := json.NewEncoder(w)
+	e := terminal.NewJSONEncoder(w)
 	e.SetIndent("", "  ")
 	return e.Encode(v)
 }
@@ -55,7 +53,7 @@ func (s *settings) printResult(cmd *cobra.Command, v any, format string, args ..
 	if s.output == "json" {
 		return printJSON(cmd.OutOrStdout(), v)
 	}
-	_, err := fmt.Fprintf(s.textOut(cmd), format+"\n", args...)
+	_, err := terminal.Fprintf(s.textOut(cmd), format+"\n", args...)
 	return err
 }
 

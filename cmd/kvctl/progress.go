@@ -60,7 +60,8 @@ func (p *progress) setTotal(bytes uint64) {
 	if total == 0 {
 		total = -1
 	}
-	p.bar = progressbar.NewOptions64(total, progressbar.OptionSetWriter(p.out), progressbar.OptionSetDescription(p.title),
+	raw := terminal.NewWriter(p.out).Unwrap()
+	p.bar = progressbar.NewOptions64(total, progressbar.OptionSetWriter(raw), progressbar.OptionSetDescription(p.title),
 		progressbar.OptionSetWidth(barWidth), progressbar.OptionShowBytes(true), progressbar.OptionUseIECUnits(true),
 		progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())
 }
@@ -78,7 +79,7 @@ func (p *progress) add(bytes uint64) {
 		return
 	}
 	if p.dueLocked() {
-		_, _ = fmt.Fprintf(p.out, "%s: %s\n", p.title, p.statusLocked())
+		_, _ = terminal.Fprintf(p.out, "%s: %s\n", p.title, p.statusLocked())
 	}
 }
 
@@ -108,7 +109,7 @@ func (p *progress) note(format string, args ...any) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.bar == nil && p.dueLocked() {
-		_, _ = fmt.Fprintf(p.out, "%s: %s; %s\n", p.title, fmt.Sprintf(format, args...), p.statusLocked())
+		_, _ = terminal.Fprintf(p.out, "%s: %s; %s\n", p.title, fmt.Sprintf(format, args...), p.statusLocked())
 	}
 }
 
@@ -119,7 +120,7 @@ func (p *progress) warn(err error) {
 	if p.bar != nil {
 		_ = p.bar.Clear()
 	}
-	_, _ = fmt.Fprintf(p.out, "%s: %s\n", p.title, printableKey([]byte(err.Error())))
+	_, _ = terminal.Fprintf(p.out, "%s: %s\n", p.title, err)
 }
 
 // dueLocked reports whether it is time for another message and, if so, restarts the interval.

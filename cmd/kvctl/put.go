@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/origin"
 )
 
 func newPut(s *settings) *cobra.Command {
@@ -26,9 +27,9 @@ func newPut(s *settings) *cobra.Command {
 		Use:        "put (URL | KEY) [VALUE | - | --file F]",
 		SuggestFor: []string{"set"},
 		Short:      "Store a value",
-		Long: `Store a value of any size from an argument, a file or standard input, and print
-its version. The value becomes visible atomically. A put is applied at most
-once, even if kvctl retries it.
+		Long: `Store a value of up to 5 TiB from an argument, a file or standard input, and
+print its version. The value becomes visible atomically. A put is applied at
+most once, even if kvctl retries it.
 
 A VALUE that starts like a path or names a local file is refused, unless --
 comes before it. For example, kvctl put k ./a is refused: write --file ./a to
@@ -67,15 +68,18 @@ terminal only if VALUE is -.` + uploadHelp,
 			}
 			defer func() { _ = in.Close() }()
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
-				w, err := c.Create(ctx, []byte(args[0]), append(opts, core.ExpectedSize(in.size))...)
-				if err == nil {
+				var w *core.Writer
+				err := in.upload(func() (err error) {
+					if w, err = c.Create(ctx, []byte(args[0]), append(opts, core.ExpectedSize(in.size))...); err != nil {
+						return err
+					}
 					p := newValueProgress(cmd.ErrOrStderr(), "put", in.size)
+					defer p.finish()
 					_, _ = w.ReadFrom(io.TeeReader(&contextReader{ctx: ctx, r: in}, p)) // Close returns any error
-					err = w.Close()
-					p.finish()
-				}
+					return w.Close()
+				})
 				if err == nil {
-					err = s.flushTargets(ctx, c)
+					err = s.awaitUploads(ctx, c)
 				}
 				if err != nil {
 					return fmt.Errorf("put %q: %w", args[0], err)
@@ -109,6 +113,25 @@ type input struct {
 	io.ReadCloser
 	size  int64 // 0 if unknown
 	isDir bool
+	file  io.Seeker // nil unless the source is a regular file
+}
+
+// upload calls write, which reads the input. If a bucket demands another upload, and the input can be read
+// again, upload starts over.
+func (in input) upload(write func() error) error {
+	if in.file == nil {
+		return write()
+	}
+	wasRead := false
+	return origin.RepeatUpload(func() error {
+		if wasRead {
+			if _, err := in.file.Seek(0, io.SeekStart); err != nil {
+				return err
+			}
+		}
+		wasRead = true
+		return write()
+	})
 }
 
 // openInput opens the named file, or standard input if name is "-".
@@ -124,7 +147,11 @@ func openInput(cmd *cobra.Command, name string) (input, error) {
 	if err != nil {
 		return input{}, usagef("%w", err)
 	}
-	return input{f, info.Size(), info.IsDir()}, nil
+	in := input{ReadCloser: f, size: info.Size(), isDir: info.IsDir()}
+	if info.Mode().IsRegular() {
+		in.file = f
+	}
+	return in, nil
 }
 
 // openValue opens the source of the value for "kvctl put": an argument, standard input or a file.

@@ -93,20 +93,20 @@ func (s *settings) printPlan(cmd *cobra.Command, r *kvdv1.RebalanceResponse, lef
 		}
 	}
 	for _, p := range r.GetProblems() {
-		fmt.Fprintf(out, "problem: %s\n", p)
+		terminal.Fprintf(out, "problem: %s\n", p)
 	}
 	switch n := r.GetMoving(); {
 	case n == 1:
-		fmt.Fprintln(out, "1 shard is moving")
+		terminal.Fprintln(out, "1 shard is moving")
 	case n > 1:
-		fmt.Fprintf(out, "%d shards are moving\n", n)
+		terminal.Fprintf(out, "%d shards are moving\n", n)
 	case len(moves) > 0:
 	case len(left) > 0:
-		fmt.Fprintf(out, "no move is possible: %s; run kvctl cluster health for details\n", strings.Join(left, "; "))
+		terminal.Fprintf(out, "no move is possible: %s; run kvctl cluster health for details\n", strings.Join(left, "; "))
 	case len(r.GetProblems()) > 0:
-		fmt.Fprintln(out, "rebalancing cannot fix these problems")
+		terminal.Fprintln(out, "rebalancing cannot fix these problems")
 	default:
-		fmt.Fprintln(out, "the cluster is balanced")
+		terminal.Fprintln(out, "the cluster is balanced")
 	}
 	return nil
 }

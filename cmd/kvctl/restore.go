@@ -245,7 +245,7 @@ func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, elapsed time
 			Expired  uint64 `json:"expired"`
 		}{r.clusterID, n.Shards, n.Applied, n.Identical, n.Conflicting, n.Expired})
 	}
-	_, err := fmt.Fprintf(terminal.NewWriter(cmd.OutOrStdout()), "restored %s into cluster %s in %v\n",
+	_, err := terminal.Fprintf(terminal.NewWriter(cmd.OutOrStdout()), "restored %s into cluster %s in %v\n",
 		plural(n.Applied, "key"), r.clusterID, elapsed.Round(time.Millisecond))
 	for _, more := range []struct {
 		n       uint64
@@ -256,7 +256,7 @@ func (s *settings) printRestored(cmd *cobra.Command, r *restoreRun, elapsed time
 		{n.Expired, "expired (skipped)"},
 	} {
 		if more.n > 0 && err == nil {
-			_, err = fmt.Fprintf(terminal.NewWriter(cmd.OutOrStdout()), "%s %s\n", plural(more.n, "key"), more.outcome)
+			_, err = terminal.Fprintf(terminal.NewWriter(cmd.OutOrStdout()), "%s %s\n", plural(more.n, "key"), more.outcome)
 		}
 	}
 	return err
@@ -310,9 +310,9 @@ func (s *settings) printSummary(cmd *cobra.Command, b *backup.Summary) error {
 		return printJSON(cmd.OutOrStdout(), j)
 	}
 	out := s.textOut(cmd)
-	fmt.Fprintf(out, "backup verified: cluster %s, taken %s by kvd %s, checksum %s\n",
+	terminal.Fprintf(out, "backup verified: cluster %s, taken %s by kvd %s, checksum %s\n",
 		j.ClusterID, j.Taken, j.Version, j.Checksum)
-	fmt.Fprintf(out, "%s, %s (file size %s); %s; namespaces %s\n", plural(j.Keys, "key"), humanize.IBytes(j.Bytes),
+	terminal.Fprintf(out, "%s, %s (file size %s); %s; namespaces %s\n", plural(j.Keys, "key"), humanize.IBytes(j.Bytes),
 		humanize.IBytes(uint64(j.FileBytes)), plural(j.Tokens, "token"), strings.Join(j.Namespaces, " "))
 	t := out.Table(terminal.Number("SHARD"), terminal.Number("INDEX"), terminal.Number("TERM"), terminal.Number("KEYS"),
 		terminal.Number("INLINE BYTES"))

@@ -2,10 +2,8 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -158,7 +156,7 @@ func (s *settings) printRevisions(cmd *cobra.Command, revisions []kvd.RevisionIn
 		terminal.Number("SIZE"), terminal.Text("PREFIX"), terminal.Text("TAGS"))
 	for _, r := range revisions {
 		t.Append(r.ID, age(r.Created), humanize.Comma(r.Objects), sizeText(r.Bytes), prefixText(r.Prefix),
-			strings.Join(r.Tags, "\n"))
+			terminal.Multiline(r.Tags))
 	}
 	return t.Flush()
 }
@@ -221,20 +219,21 @@ created.`,
 // warnAmbiguousTag warns of each tag that makes the client's new one ambiguous.
 func warnAmbiguousTag(ctx context.Context, cmd *cobra.Command, c *core.Client, name string) {
 	for _, warning := range c.AmbiguityWarnings(ctx, name) {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
+		terminal.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
 	}
 }
 
 func (s *settings) printTag(cmd *cobra.Command, name, id string, versioning core.Versioning) error {
 	result := map[string]any{"tag": name, "revision": id, "versioning": versioning}
-	text := fmt.Sprintf("tagged revision %s as %s", id, name)
+	text := terminal.Multiline{fmt.Sprintf("tagged revision %s as %s", id, name)}
 	if versioning.Enabled {
-		text += "\nthe bucket keeps old versions, so from now on the tag keeps its bytes until the bucket expires them" +
-			"\nbytes that the bucket has already dropped stay lost"
+		text = append(text,
+			"the bucket keeps old versions, so from now on the tag keeps its bytes until the bucket expires them",
+			"bytes that the bucket has already dropped stay lost")
 	}
 	err := s.printResult(cmd, result, "%s", text)
 	if warning := versioning.Warning(); warning != "" {
-		fmt.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
+		terminal.Fprintln(cmd.ErrOrStderr(), "warning:", warning)
 	}
 	return err
 }
@@ -276,9 +275,9 @@ func (s *settings) printChange(cmd *cobra.Command, change kvd.Change) error {
 		kind = "removed"
 	}
 	if s.output == "json" {
-		return json.NewEncoder(cmd.OutOrStdout()).Encode(map[string]string{"change": kind, "key": string(change.Key)})
+		return terminal.NewJSONEncoder(cmd.OutOrStdout()).Encode(map[string]string{"change": kind, "key": string(change.Key)})
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "%-8s %s\n", kind, printableKey(change.Key))
+	_, err := terminal.Fprintf(cmd.OutOrStdout(), "%-8s %s\n", kind, printableKey(change.Key))
 	return err
 }
 
@@ -340,7 +339,7 @@ func (s *settings) printJobs(cmd *cobra.Command, jobs []kvd.Job) error {
 	err := t.Flush()
 	for _, row := range rows {
 		if row.Error != "" {
-			fmt.Fprintf(out, "job %s: %s\n", row.ID, row.Error)
+			terminal.Fprintf(out, "job %s: %s\n", row.ID, row.Error)
 		}
 	}
 	return err

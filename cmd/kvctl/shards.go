@@ -181,7 +181,7 @@ func (s *settings) printShardRows(cmd *cobra.Command, nodes []admin.NodeShards, 
 	}
 	for _, n := range nodes {
 		if n.Err != nil {
-			_, _ = fmt.Fprintf(cmd.ErrOrStderr(), "node %d is unreachable: %v\n", n.NodeID, n.Err)
+			_, _ = terminal.Fprintf(cmd.ErrOrStderr(), "node %d is unreachable: %v\n", n.NodeID, n.Err)
 		}
 	}
 	t := s.textOut(cmd).Table(

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -51,7 +52,7 @@ a writable cache namespace, "uploaded" says whether the bucket has the value.`,
 				j.Metadata = info.Metadata
 				j.Headers = info.Headers
 				if info.AttributesUnknown {
-					fmt.Fprintln(cmd.ErrOrStderr(),
+					terminal.Fprintln(cmd.ErrOrStderr(),
 						"The attributes are unknown because the bucket failed; see kvctl cluster health.")
 				}
 				if hasDigest(info) {
@@ -70,7 +71,8 @@ a writable cache namespace, "uploaded" says whether the bucket has the value.`,
 }
 
 func printStat(w io.Writer, key []byte, j listJSON) {
-	line := func(name, value string) { fmt.Fprintf(w, "%-10s%s\n", name+":", value) } // execute reports write errors
+	// execute reports write errors.
+	line := func(name, value string) { terminal.Fprintf(w, "%-10s%s\n", name+":", value) }
 	line("key", printableKey(key))
 	line("size", fmt.Sprintf("%d (%s)", j.Size, humanize.IBytes(uint64(j.Size))))
 	line("version", fmt.Sprint(j.Version))

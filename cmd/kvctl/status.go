@@ -117,20 +117,20 @@ func printStatus(out *terminal.Writer, st clusterStatus) {
 	printed := map[string]bool{} // a blocked upload is a detail of its own finding, and of the cluster's
 	for _, f := range st.findings {
 		// Clients choose some of the names in a finding, which may thus have control characters.
-		fmt.Fprintln(out, printableKey([]byte(f.Title)))
+		terminal.Fprintln(out, printableKey([]byte(f.Title)))
 		for _, detail := range f.Details {
 			if !printed[detail] || f.Code != status.CodeCluster {
-				fmt.Fprintln(out, "  -", printableKey([]byte(detail)))
+				terminal.Fprintln(out, "  -", printableKey([]byte(detail)))
 			}
 			printed[detail] = true
 		}
-		fmt.Fprintln(out)
+		terminal.Fprintln(out)
 	}
 	printClients(out, st.clients)
 	printNodes(out, st.nodes)
 	for _, n := range st.nodes {
 		if n.Err != nil && !st.hasHealth {
-			fmt.Fprintln(out, n.Err)
+			terminal.Fprintln(out, n.Err)
 		}
 	}
 	printMixedVersions(out, st.nodes)
@@ -160,9 +160,9 @@ func printClients(out *terminal.Writer, clients []clientRow) {
 	}
 	_ = t.Flush()
 	if more := len(clients) - len(shown); more > 0 {
-		fmt.Fprintf(out, "and %d more, which -o wide shows\n", more)
+		terminal.Fprintf(out, "and %d more, which -o wide shows\n", more)
 	}
-	fmt.Fprintln(out)
+	terminal.Fprintln(out)
 }
 
 // printMixedVersions shows how far a rolling upgrade has come. It prints nothing if the nodes agree.
@@ -181,13 +181,13 @@ func printMixedVersions(out io.Writer, nodes []admin.NodeStatus) {
 	for _, version := range slices.Sorted(maps.Keys(counts)) {
 		groups = append(groups, version+" on "+plural(counts[version], "node"))
 	}
-	fmt.Fprintf(out, "mixed versions: %s\n", strings.Join(groups, ", "))
+	terminal.Fprintf(out, "mixed versions: %s\n", strings.Join(groups, ", "))
 }
 
 // printPairs says how exposed the writes that await upload are to the loss of a zone.
 func printPairs(out io.Writer, pairs *kvdv1.PairCounts) {
 	if pairs.GetTotal() > 0 {
-		fmt.Fprintf(out, "pairs of partners that share a zone: %d of %d\n",
+		terminal.Fprintf(out, "pairs of partners that share a zone: %d of %d\n",
 			pairs.GetSameZone(), pairs.GetTotal())
 	}
 }
@@ -196,7 +196,7 @@ func printUploads(out *terminal.Writer, uploads []health.Upload) {
 	if len(uploads) == 0 {
 		return
 	}
-	fmt.Fprintln(out)
+	terminal.Fprintln(out)
 	t := out.Table(terminal.Text("URL"), terminal.Number("NOT UPLOADED"), terminal.Number("SIZE"),
 		terminal.Number("OLDEST"), terminal.Word("STATE"))
 	// Writers choose the names, which may have control characters.
@@ -208,7 +208,7 @@ func printUploads(out *terminal.Writer, uploads []health.Upload) {
 	_ = t.Flush()
 	for _, u := range uploads {
 		if u.Reason != "" {
-			fmt.Fprintf(out, "%s is %s: %s\n", printableKey([]byte(u.URL)), u.State, printableKey([]byte(u.Reason)))
+			terminal.Fprintf(out, "%s is %s: %s\n", printableKey([]byte(u.URL)), u.State, printableKey([]byte(u.Reason)))
 		}
 	}
 }
@@ -282,10 +282,10 @@ func printNodes(out *terminal.Writer, nodes []admin.NodeStatus) {
 			describeTransports(st), time.Since(time.UnixMilli(st.GetStartedUnixMs())).Round(time.Second),
 			st.GetVersion())
 	}
-	fmt.Fprintf(out, "cluster %s\n", cluster)
+	terminal.Fprintf(out, "cluster %s\n", cluster)
 	_ = t.Flush()
 	if lacksDetails {
-		fmt.Fprintln(out, "the nodes' details and the cluster's health require an operator token")
+		terminal.Fprintln(out, "the nodes' details and the cluster's health require an operator token")
 	}
 }
 

@@ -5,10 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"time"
 
@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
@@ -71,7 +72,7 @@ operator token, and has full access.` + boundaryHelp,
 				return usagef("at least one --grant URL:PERMISSION,... is required")
 			}
 			var err error
-			if spec.TTL, err = parseDays(expires); err != nil {
+			if spec.TTL, err = parseLifetime(expires); err != nil {
 				return err
 			}
 			return s.createToken(cmd, spec, file)
@@ -90,7 +91,7 @@ operator token, and has full access.` + boundaryHelp,
 // A token that the state in the bucket lacks is valid, so it is printed or saved although the command fails.
 func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file string) (err error) {
 	write := func(text string) error {
-		_, err := fmt.Fprintln(cmd.OutOrStdout(), text)
+		_, err := io.WriteString(cmd.OutOrStdout(), text+"\n")
 		return err
 	}
 	if file != "" {
@@ -122,7 +123,7 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 			}
 			return errors.Join(createErr, printJSON(cmd.OutOrStdout(), row))
 		}
-		_, err := fmt.Fprintf(cmd.ErrOrStderr(), "created token %s (ID %s); it will not be shown again\n",
+		_, err := terminal.Fprintf(cmd.ErrOrStderr(), "created token %s (ID %s); it will not be shown again\n",
 			token.Name, token.ID)
 		return errors.Join(createErr, err)
 	})
@@ -130,7 +131,7 @@ func (s *settings) createToken(cmd *cobra.Command, spec admin.TokenSpec, file st
 
 // writeSecret writes a token to a new file durably, because no other copy of the token exists.
 func writeSecret(f *os.File, token string) error {
-	if _, err := fmt.Fprintln(f, token); err != nil {
+	if _, err := f.WriteString(token + "\n"); err != nil {
 		return err
 	}
 	if err := f.Sync(); err != nil {
@@ -154,14 +155,18 @@ func newSecretFile(file string) (*os.File, error) {
 // parseGrant parses SCOPE:PERMISSION,... The scope can be a URL, which may contain colons itself.
 func parseGrant(s string) (admin.Grant, error) {
 	bad := func(why string) (admin.Grant, error) {
-		return admin.Grant{}, usagef("grant %q: %s; expected URL:PERMISSION,... or NAMESPACE:PERMISSION,... "+
-			"with read, write or admin", withoutQuery(s), why)
+		return admin.Grant{}, usagef("grant %s: %s; expected URL:PERMISSION,... or NAMESPACE:PERMISSION,... "+
+			"with read, write or admin", parse.Quote(withoutQuery(s)), why)
 	}
 	i := strings.LastIndexByte(s, ':')
 	if i <= 0 || strings.Contains(s[i:], "/") {
 		return bad("missing namespace or permission")
 	}
 	scope, rights := s[:i], s[i+1:]
+	if strings.Contains(scope, "/") && strings.HasSuffix(scope, "*") {
+		return admin.Grant{}, usagef("grant %s: kvd has no wildcards, and a URL covers its whole directory; remove the *",
+			parse.Quote(withoutQuery(s)))
+	}
 	if strings.Contains(scope, "/") {
 		var err error
 		if scope, err = objecturl.ParseDir(scope); err != nil {
@@ -178,25 +183,20 @@ func parseGrant(s string) (admin.Grant, error) {
 		case "admin":
 			g.Admin = true
 		default:
-			return bad(fmt.Sprintf("unknown permission %q", r))
+			return bad("unknown permission " + parse.Quote(r))
 		}
 	}
 	return g, nil
 }
 
-// parseDays is like time.ParseDuration but also accepts days, such as "30d".
-func parseDays(s string) (time.Duration, error) {
-	if s == "" {
+// parseLifetime parses --expires. The empty text is no limit, and gives 0.
+func parseLifetime(text string) (time.Duration, error) {
+	if text == "" {
 		return 0, nil
 	}
-	d, err := time.ParseDuration(s)
-	if days, ok := strings.CutSuffix(s, "d"); ok {
-		var n uint64
-		n, err = strconv.ParseUint(days, 10, 16)
-		d = time.Duration(n) * 24 * time.Hour
-	}
+	d, err := parse.Duration(text)
 	if err != nil || d < time.Millisecond {
-		return 0, usagef("--expires %q: expected a duration such as 90m, 12h or 30d", s)
+		return 0, usagef("--expires %q: expected a duration such as 90m, 12h or 30d", text)
 	}
 	return d, nil
 }
@@ -267,7 +267,7 @@ func (s *settings) printTokens(cmd *cobra.Command, all []admin.Token) error {
 		if s.output != "wide" {
 			expires, _, _ = strings.Cut(expires, "T") // the date alone leaves room for the grants
 		}
-		t.Append(r.ID, r.Name, strings.Join(r.Grants, "\n"), r.Created, cmp.Or(expires, "never"))
+		t.Append(r.ID, r.Name, terminal.Multiline(r.Grants), r.Created, cmp.Or(expires, "never"))
 	}
 	return t.Flush()
 }
@@ -307,7 +307,7 @@ every node with --auth-root-token-file.`,
 				return printJSON(cmd.OutOrStdout(), map[string]string{"token": token})
 			}
 			if file == "" {
-				_, err := fmt.Fprintln(cmd.OutOrStdout(), token)
+				_, err := io.WriteString(cmd.OutOrStdout(), token+"\n")
 				return err
 			}
 			f, err := newSecretFile(file)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 )
 
 // A URL among a command's arguments is short for -n with the URL of a directory, and a key relative to
@@ -220,7 +221,7 @@ func namesDirectory(namespace string) bool {
 // refused, because train/cats is as good a prefix of keys as bucket/cats.
 func (s *settings) noteKeyPrefix(cmd *cobra.Command, prefix string) {
 	if !s.selectsNamespace(cmd) && strings.Contains(prefix, "/") {
-		fmt.Fprintf(cmd.ErrOrStderr(), "note: %q is a prefix of keys in the cluster's key-value store; "+
+		terminal.Fprintf(cmd.ErrOrStderr(), "note: %q is a prefix of keys in the cluster's key-value store; "+
 			"for a bucket, give a URL such as s3://bucket/prefix\n", prefix)
 	}
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 )
@@ -55,7 +56,7 @@ See docs/reference/integrity.md.`,
 
 func printVerification(w io.Writer, v admin.Verification) error {
 	if len(v.Findings) == 0 {
-		_, err := fmt.Fprintf(w, "verified %s on %s: checksums are valid and replicas match\n",
+		_, err := terminal.Fprintf(w, "verified %s on %s: checksums are valid and replicas match\n",
 			plural(v.Shards, "shard"), plural(v.Nodes, "node"))
 		return err
 	}
@@ -68,7 +69,7 @@ func printVerification(w io.Writer, v admin.Verification) error {
 			places = append(places, health.FormatShards([]uint32{*f.Shard}))
 		}
 		place := cmp.Or(strings.Join(places, ", "), "cluster")
-		if _, err := fmt.Fprintf(w, "%s (%s):\n  %s\n", f.Kind, place, f.Detail); err != nil {
+		if _, err := terminal.Fprintf(w, "%s (%s):\n  %s\n", f.Kind, place, f.Detail); err != nil {
 			return err
 		}
 	}

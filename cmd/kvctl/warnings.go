@@ -2,11 +2,12 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"io"
 	"log/slog"
 	"strings"
 	"sync"
+
+	"github.com/kvd-io/kvd/internal/base/terminal"
 )
 
 // warningHandler is a slog.Handler that prints the SDK's warnings, such as a fallback to a slower
@@ -40,6 +41,6 @@ func (h *warningHandler) Handle(_ context.Context, r slog.Record) error {
 	if len(details) > 0 {
 		line += " (" + strings.Join(details, ", ") + ")"
 	}
-	_, err := fmt.Fprintln(h.w, "kvctl: warning:", line)
+	_, err := terminal.Fprintln(h.w, "kvctl: warning:", line)
 	return err
 }

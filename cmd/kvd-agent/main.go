@@ -7,15 +7,17 @@ import (
 	"fmt"
 	"os"
 
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/internal/frontend/agent"
 )
 
 // Set by the linker.
-var version = "dev"
+var version = buildinfo.NoVersion
 
 func main() {
 	if len(os.Args) == 2 && (os.Args[1] == "version" || os.Args[1] == "--version") {
-		fmt.Println("kvd-agent", version)
+		built, _ := buildinfo.Complete(version, buildinfo.NoCommit)
+		fmt.Println("kvd-agent", built)
 		return
 	}
 	os.Exit(agent.Main())

@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/mounter"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/plugin"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -33,7 +34,7 @@ func main() {
 	err := newRoot().ExecuteContext(ctx)
 	stop()
 	if err != nil {
-		fmt.Fprintln(os.Stderr, "kvd-csi:", err)
+		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvd-csi:", terminal.Message(err))
 		os.Exit(1)
 	}
 }
@@ -62,6 +63,7 @@ SIGTERM each waits for the other.`,
 		Args:  cobra.NoArgs,
 		RunE:  func(*cobra.Command, []string) error { return plugin.Ready(*dir) },
 	})
+	cliflags.UseParsers(root)
 	return root
 }
 
@@ -126,7 +128,7 @@ the mounter waits until no file is being written, so that the next one can take 
 			// Exiting now leaves the mounts to the plugin. Taking them over with wrong flags would not.
 			check := exec.Command(program, append([]string{"mount", "--help"}, flags...)...)
 			if output, err := check.CombinedOutput(); err != nil {
-				return fmt.Errorf("check the flags for kvd mount: %w: %s", err, output)
+				return fmt.Errorf("check the flags for kvd mount: %w: %w", err, terminal.Lines(string(output)))
 			}
 			return mounter.Run(cmd.Context(), mounter.Config{Dir: *dir, Program: program, Flags: flags, Logger: log})
 		},

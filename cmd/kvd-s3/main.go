@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/cmd/kvd-s3/internal/s3gateway"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -22,7 +23,7 @@ var version, commit = "dev", "unknown"
 
 func main() {
 	if err := newRoot().Execute(); err != nil {
-		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvd-s3:", err)
+		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvd-s3:", terminal.Message(err))
 		os.Exit(1)
 	}
 }
@@ -47,6 +48,7 @@ that token.`,
 	cliflags.Configure(root, func(cmd *cobra.Command) error { return cliflags.PrintVersion(cmd, version, commit) })
 	s.addFlags(root.Flags())
 	root.AddCommand(newCredentials())
+	cliflags.UseParsers(root)
 	return root
 }
 
@@ -92,11 +94,11 @@ func credentialVariables(c s3gateway.Credentials) string {
 
 // loadKeyring returns the keyring for the token in cfg and the key in a file, if they are set.
 func loadKeyring(cfg core.Config, gatewayKeyFile string) (*s3gateway.Keyring, error) {
-	token, err := readSecret(cfg.TokenFile)
+	token, err := readSecret(cfg.TokenFile, parse.ReadText)
 	if err != nil {
 		return nil, fmt.Errorf("read token: %w", err)
 	}
-	key, err := readSecret(gatewayKeyFile)
+	key, err := readSecret(gatewayKeyFile, parse.ReadFile) // which may be binary
 	if err != nil {
 		return nil, fmt.Errorf("read gateway key: %w", err)
 	}
@@ -105,11 +107,11 @@ func loadKeyring(cfg core.Config, gatewayKeyFile string) (*s3gateway.Keyring, er
 
 // readSecret returns the contents of a file, or "" if path is empty. An empty file is an error,
 // because it would otherwise turn authentication off.
-func readSecret(path string) (string, error) {
+func readSecret(path string, read func(string) ([]byte, error)) (string, error) {
 	if path == "" {
 		return "", nil
 	}
-	data, err := os.ReadFile(path)
+	data, err := read(path)
 	if err != nil {
 		return "", err
 	}

@@ -62,6 +62,16 @@ func TestListenRequiresAuthentication(t *testing.T) {
 	}
 }
 
+func TestListenKeepsTheClustersEncryption(t *testing.T) {
+	secured := []string{"--tls", "--token-file", writeFile(t, admin.NewRootToken())}
+	_, err := start(t, append(secured, "--listen=:0")...)
+	require.ErrorContains(t, err, "--tls-cert")
+	for _, flags := range [][]string{{"--listen=127.0.0.1:0"}, {"--listen=:0", "--allow-plaintext"}} {
+		_, err = start(t, append(secured, flags...)...)
+		require.NoError(t, err)
+	}
+}
+
 func TestServeTLS(t *testing.T) {
 	ca := testutil.NewCA(t, "ca")
 	cert, key := ca.Issue("s3", time.Now().Add(time.Hour), "127.0.0.1")

@@ -48,6 +48,8 @@ type settings struct {
 	tlsCert, tlsKey       string
 	exportFile            string
 	insecure              bool
+	allowPlaintext        bool
+	skipInvalid           bool
 	allowedHosts          []string
 	maxRequests           int
 	gatewayKeyFile        string
@@ -65,10 +67,13 @@ func (s *settings) addFlags(fs *pflag.FlagSet) {
 		"write the export line, which contains the secret key, to this file instead of standard output")
 	fs.IntVar(&s.maxRequests, "max-requests", s3gateway.DefaultMaxRequests,
 		"requests in progress beyond which clients are told to slow down")
+	fs.BoolVar(&s.skipInvalid, "skip-invalid", false, "omit names that kvd cannot serve from listings, instead of failing")
 	cliflags.Group(fs, "Access", func() {
 		fs.StringVar(&s.gatewayKeyFile, "gateway-key-file", "",
 			"file containing the key with which a shared gateway accepts credentials for any token")
 		fs.BoolVar(&s.insecure, "insecure", false, "without a token or a gateway key, admit anyone")
+		fs.BoolVar(&s.allowPlaintext, "allow-plaintext", false,
+			"serve other hosts without TLS although the cluster uses it, as behind a proxy that adds TLS")
 		fs.StringSliceVar(&s.allowedHosts, "allowed-hosts", nil,
 			`further DNS names under which to serve requests without authentication, or "*"`)
 	})
@@ -96,7 +101,11 @@ func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 	if err != nil {
 		return err
 	}
-	listener, url, err := s.openListener(cfg.Keyring)
+	waitsForUploads, err := core.WaitsForUploads(os.Getenv)
+	if err != nil {
+		return err
+	}
+	listener, url, err := s.openListener(cfg)
 	if err != nil {
 		return err
 	}
@@ -114,6 +123,7 @@ func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 	}
 
 	gateway := s3gateway.New(cfg)
+	defer gateway.Close()
 	failed := make(chan error, 3)
 	go func() { failed <- gateway.Serve(listener) }()
 	if metricsListener != nil {
@@ -140,11 +150,15 @@ func (s *settings) serve(ctx context.Context, stdout io.Writer) error {
 	if gateway.Shutdown(shutdownCtx) != nil {
 		log.Warn("stopped with requests in progress")
 	}
+	if err == nil && waitsForUploads {
+		return gateway.AwaitUploads(context.Background())
+	}
 	return err
 }
 
 func (s *settings) config(log *slog.Logger, registry *prometheus.Registry) (s3gateway.Config, error) {
 	cfg := s3gateway.Config{Client: s.client, MaxRequests: s.maxRequests, Logger: log, Registry: registry}
+	cfg.SkipInvalid = s.skipInvalid
 	cfg.AllowedHosts = append([]string{s.listen}, s.allowedHosts...)
 	if s.maxRequests < 1 {
 		return cfg, errors.New("--max-requests must be positive")
@@ -196,7 +210,7 @@ func (s *settings) checkCluster(ctx context.Context, cfg core.Config) error {
 }
 
 // openListener returns the listener for S3 requests and its URL.
-func (s *settings) openListener(keyring *s3gateway.Keyring) (net.Listener, string, error) {
+func (s *settings) openListener(cfg s3gateway.Config) (net.Listener, string, error) {
 	tlsConfig, err := s.serverTLS()
 	if err != nil {
 		return nil, "", err
@@ -205,11 +219,16 @@ func (s *settings) openListener(keyring *s3gateway.Keyring) (net.Listener, strin
 	if err != nil {
 		return nil, "", fmt.Errorf("invalid --listen: %w", err)
 	}
-	private := keyring.Open() && !s.insecure
+	private := cfg.Keyring.Open() && !s.insecure
 	if private && !addr.IP.IsLoopback() {
 		return nil, "", fmt.Errorf(
 			"refusing to listen on %s without authentication: anyone who can connect could read and write "+
 				"every namespace; pass --token-file, --gateway-key-file or --insecure", s.listen)
+	}
+	if cfg.Client.TLS != nil && tlsConfig == nil && !addr.IP.IsLoopback() && !s.allowPlaintext {
+		return nil, "", fmt.Errorf(
+			"refusing to listen on %s without TLS: the data that the cluster encrypts would cross the network "+
+				"unencrypted; pass --tls-cert and --tls-key, or --allow-plaintext", s.listen)
 	}
 	var l net.Listener
 	if private {

@@ -16,6 +16,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 )
 
@@ -70,7 +71,7 @@ func startInBackground(ctx context.Context, logFile, dir string, out io.Writer) 
 	if logFile == "" && logStart == 0 {
 		_ = os.Remove(log.Name()) // the report says what the log would
 	}
-	return errors.New(report)
+	return terminal.Lines(report)
 }
 
 // awaitReport returns what a starting process writes to r. Meanwhile it copies the warnings that follow an
@@ -185,7 +186,7 @@ func (s *starter) report(err error) {
 	}
 	text := readyReport
 	if err != nil {
-		text = err.Error()
+		text = terminal.Message(err)
 	}
 	_, _ = s.pipe.WriteString(text) // the starter may be gone
 	_ = s.pipe.Close()

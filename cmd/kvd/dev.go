@@ -91,7 +91,7 @@ all writes.`,
 	fs.SortFlags = false
 	fs.StringSliceVar(&s.stores, "store", nil, storeUsage)
 	fs.BoolVar(&s.insecure, "insecure", false,
-		"let anyone who can reach the cluster use each --store with your credentials")
+		"let anyone who can reach the cluster use its values, and each --store with your credentials")
 	fs.StringVar(&s.dir, "dir", "", "directory that keeps the data (default: ~/.local/share/kvd/dev)")
 	fs.IntVar(&s.port, "port", defaultDevPort,
 		"port of the first node, or 0 for free ports; each further node's is 10 higher")
@@ -122,7 +122,7 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	if err != nil {
 		return fmt.Errorf("locate the kvd executable: %w", err)
 	}
-	if err := s.passStores(); err != nil {
+	if err := s.passAccess(ownuser.Supported); err != nil {
 		return err
 	}
 	dir, err := s.openDir()
@@ -214,16 +214,21 @@ func defaultDevStores() []string {
 	return specs
 }
 
-// passStores validates the stores and adds them to the nodes' arguments.
-func (s *devSettings) passStores() error {
+// passAccess adds to the nodes' arguments whom they admit and which stores they reach. identifiesUsers says
+// whether a node on this system can tell which user has connected.
+func (s *devSettings) passAccess(identifiesUsers bool) error {
 	switch {
 	case s.insecure:
 		s.nodeArgs = append(s.nodeArgs, "--insecure")
-	case !ownuser.Supported: // other users could use the stores with this one's credentials
-		if len(s.stores) > 0 {
-			return cliflags.Usagef("--store: keeping out the host's other users requires Linux; admit them with --insecure")
-		}
-	case len(s.stores) == 0 && len(s.hosts) == 0:
+	case !identifiesUsers && len(s.stores) > 0: // other users could use the stores with this one's credentials
+		return cliflags.Usagef("--store: keeping out the host's other users requires Linux; admit them with --insecure")
+	case !identifiesUsers && len(s.hosts) > 0:
+		return cliflags.Usagef("--hosts: keeping out other hosts requires Linux; admit them with --insecure")
+	case !identifiesUsers: // the nodes stay on loopback and reach no store, and run prints a warning
+		s.nodeArgs = append(s.nodeArgs, "--insecure")
+	case len(s.hosts) > 0:
+		s.nodeArgs = append(s.nodeArgs, "--own-host")
+	case len(s.stores) == 0:
 		s.stores = defaultDevStores()
 	}
 	for _, store := range s.stores {

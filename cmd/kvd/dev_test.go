@@ -13,3 +13,22 @@ func TestDevRefusesTLS(t *testing.T) {
 		require.ErrorContains(t, s.run(t.Context(), io.Discard, io.Discard), "use kvd start", args)
 	}
 }
+
+func TestDevAccess(t *testing.T) {
+	hosts := []string{"10.0.0.1"}
+	for name, test := range map[string]struct {
+		settings        devSettings
+		identifiesUsers bool
+		want            []string // nil if the settings are refused
+	}{
+		"hosts stay private":    {settings: devSettings{hosts: hosts}, identifiesUsers: true, want: []string{"--own-host"}},
+		"hosts with --insecure": {settings: devSettings{hosts: hosts, insecure: true}, want: []string{"--insecure"}},
+		"macOS":                 {want: []string{"--insecure"}},
+		"macOS with hosts":      {settings: devSettings{hosts: hosts}},
+		"macOS with a store":    {settings: devSettings{stores: []string{"file:///"}}},
+	} {
+		err := test.settings.passAccess(test.identifiesUsers)
+		require.Equal(t, test.want == nil, err != nil, "%s: %v", name, err)
+		require.Equal(t, test.want, test.settings.nodeArgs, name)
+	}
+}

@@ -191,30 +191,3 @@ func removeNode(ctx context.Context, path string) error {
 	}
 	return errors.Join(dir.Remove(), dir.Close())
 }
-
-func newUnmount() *cobra.Command {
-	return &cobra.Command{
-		Use:     "unmount DIRECTORY",
-		Aliases: []string{"umount"},
-		Short:   "Unmount a file system",
-		Long: `Unmount DIRECTORY. Without a cluster, the bucket already has every file that was
-closed. A cluster continues to upload by itself. To wait for its uploads, run
-kvctl flush.
-
-If a program is using the mount, the command fails and leaves the directory
-mounted.
-
-If the cluster has lost writes under the URL of a writable mount, the command
-unmounts the directory and then fails. It does the same if it cannot find out
-whether writes were lost, because the cluster does not answer or the mount has
-stopped.`,
-		Args: cliflags.ExactArgs("DIRECTORY"),
-		RunE: func(_ *cobra.Command, args []string) error {
-			point, err := mount.Find(args[0])
-			if err != nil {
-				return err
-			}
-			return point.Unmount()
-		},
-	}
-}

@@ -48,7 +48,7 @@ func main() {
 		err = restart()
 	}
 	if err != nil {
-		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvd:", err)
+		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvd:", terminal.Message(err))
 		os.Exit(exitCode(err))
 	}
 }
@@ -118,5 +118,6 @@ Exit codes:
 	cliflags.Configure(root, printVersion)
 	root.AddCommand(newStart(), newDev(), newStatus(), newRecover())
 	root.AddCommand(localCommands()...)
+	cliflags.UseParsers(root)
 	return root
 }

@@ -7,10 +7,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"math"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -33,6 +33,8 @@ type mountSettings struct {
 	fs           mount.Config
 	revision     string
 	snapshot     bool
+	pinsHub      bool // no flag says whether the mount is live, so one of a Hub repository is a snapshot
+	skipInvalid  bool
 	writable     bool
 	spoolBytes   uint64
 	rewriteBytes uint64
@@ -64,7 +66,8 @@ kvd status.
 
 The mount shows what the bucket had when the mount started, and shows later
 changes within --max-age. With --writable, opening a file always checks for a
-newer version.
+newer version. A mount of hf:// stays at one commit, as with --snapshot, unless
+you pass --max-age.
 
 A written file becomes visible and durable when it is closed or synced. Without
 a cluster, closing a file waits until the bucket has the file.
@@ -86,6 +89,7 @@ job cannot write to the local disk by mistake.`,
 				return err
 			}
 			s.ignoreTerm.apply()
+			s.pinsHub = !slices.ContainsFunc([]string{"snapshot", "revision", "max-age", "writable"}, cmd.Flags().Changed)
 			s.local = s.isLocal(cmd.Flags(), args[0])
 			s.fs.SpoolDir = cmp.Or(s.fs.SpoolDir, localcache.DefaultSpoolDir())
 			if mount.IsServing() {
@@ -99,7 +103,7 @@ job cannot write to the local disk by mistake.`,
 				}
 				return err
 			}
-			err := s.supervise(cmd.Context(), func() { parent.report(nil) })
+			err := s.supervise(cmd.Context(), args[0], func() { parent.report(nil) })
 			parent.report(err)
 			return err
 		},
@@ -115,9 +119,13 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 			"show this revision, by ID, tag, or path or URL of a file; the mount then never changes")
 		fs.BoolVar(&s.snapshot, "snapshot", false,
 			"like --revision, with a new listing of the bucket")
+		fs.BoolVar(&s.skipInvalid, "skip-invalid", false,
+			"mount a revision or snapshot even if it lacks names that kvd cannot serve, such as a//b")
 		fs.BoolVar(&s.writable, "writable", false,
 			"accept writes to a URL; without a cluster, closing a file waits until the bucket has it")
 		fs.BoolVar(&s.fs.ReadOnly, "read-only", false, "reject writes")
+		fs.BoolVar(&s.fs.LocalLocks, "local-locks", false,
+			"make file locks exclude only the programs that use this mount; they then need no requests")
 		fs.DurationVar(&s.fs.MaxAge, "max-age", 0,
 			"how long programs may miss a change made elsewhere (default: 2s, or 1m for a read-only cache or URL)")
 		fs.BoolVar(&s.fs.AllowOther, "allow-other", false,
@@ -125,9 +133,11 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 		fs.Var(&ownerFlag{cfg: &s.fs}, "owner",
 			`owner of all files, as UID:GID, or "any" to let every user write (default: the current user)`)
 		s.fs.FileMode = 0o644
-		fs.Var((*modeFlag)(&s.fs.FileMode), "file-mode", "permissions that all files show; 0755 lets programs be run")
+		fs.Var((*modeFlag)(&s.fs.FileMode), "file-mode",
+			"permissions that all files show, and from which those of directories follow; 0755 lets programs be run")
 		fs.StringVar(&s.fs.SpoolDir, "spool-dir", "",
-			"directory for writes that are not sequential, or do not fit in memory (default: $TMPDIR or /var/tmp)")
+			"directory for writes that are not sequential or do not fit in memory, and for removed files that are "+
+				"still open (default: $TMPDIR or /var/tmp)")
 		fs.Var(newBytes(&s.spoolBytes, 16<<30), "spool-size", "maximum space for writes that are not sequential")
 		fs.Var(newBytes(&s.rewriteBytes, 256<<20), "rewrite-size",
 			"without a cluster, the largest write-only file in which programs can go back; it is copied to --spool-dir")
@@ -236,7 +246,6 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	cfg.Logger = p.log
 	cfg.SpoolBytes = int64(min(s.spoolBytes, math.MaxInt64))
 	cfg.Source, _, _ = strings.Cut(source, "?")
-	cfg.Snapshot = s.snapshot
 
 	host, _ := os.Hostname() // the name is only a label
 	cfg.Name = fmt.Sprintf("mount %s:%s", host, point)
@@ -279,12 +288,15 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 			"could read any file that its user can; start the cluster with --credentials, or stop it to use the local cache",
 			cfg.Source)
 	}
+	// A mount that has begun live must stay so, because the kernel treats the files of a revision differently.
+	isLive := p.session.Resumed() && p.session.Revision() == ""
+	cfg.Snapshot = s.isSnapshot(c.Origin()) && !isLive
 	files := revisionfile.Store{Config: dial, Local: s.local}
 	if kept := p.keptRevision(point, cfg); kept != "" {
 		cfg.Client, err = s.reopenRevision(ctx, files, p.withSavedSnapshot(ctx, c), kept, cfg.Prefix)
 		err = p.reportKept(err, kept, point)
 	} else {
-		cfg.Client, err = s.view(ctx, files, c, cfg.Source, cfg.Prefix)
+		cfg.Client, err = s.view(ctx, files, c, cfg)
 		err = explainSource(err, source, s.revision)
 	}
 	if err != nil {
@@ -297,7 +309,9 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	// one may start empty, and a mount that is in use must come back whatever has happened to its objects.
 	cfg.RequireEntries = hasPath(source) && !c.Writable()
 	if isNew && cfg.Client.Revision() != "" {
-		warnOfSkipped(ctx, cfg.Client, cfg.Prefix, cfg.Logger)
+		if err := s.checkNames(ctx, cfg); err != nil {
+			return err
+		}
 	}
 	remedy := ""
 	if core.IsURL(source) && !s.writable && cfg.Client.Revision() == "" {
@@ -323,20 +337,6 @@ func hasPath(source string) bool {
 	return name != ""
 }
 
-// warnOfSkipped reports the names that c's revision lacks under prefix, before a job can miss them.
-// It ignores errors, because the mount also reports such names when their directory is listed.
-func warnOfSkipped(ctx context.Context, c *core.Client, prefix string, log *slog.Logger) {
-	ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
-	defer cancel()
-	listing, err := c.Listing(ctx, []byte(prefix))
-	if err != nil {
-		return
-	}
-	if skipped, err := listing.Skipped(ctx); err == nil && skipped.Count > 0 {
-		log.Warn("hiding names that the mount cannot serve", "count", skipped.Count, "example", skipped.Example)
-	}
-}
-
 // errEmpty refuses a source that has no objects.
 func (s *mountSettings) errEmpty(source, remedy string) error {
 	if s.revision != "" {
@@ -353,7 +353,7 @@ func explainSource(err error, source, revision string) error {
 		return cliflags.WithRemedy(err, namespace)
 	}
 	return fmt.Errorf("%w %q: --revision takes one of kvd's own revisions; for a branch, tag or commit of the Hub, "+
-		"put it after the repository's name, as in hf://ORG/MODEL@%s, and use --snapshot",
+		"put it after the repository's name, as in hf://ORG/MODEL@%s",
 		kvd.ErrUnknownRevision, revision, url.PathEscape(revision))
 }
 
@@ -376,10 +376,11 @@ func splitSource(source string) (namespace, prefix string) {
 
 // view returns the client that the mount reads.
 func (s *mountSettings) view(
-	ctx context.Context, files revisionfile.Store, c *core.Client, source, prefix string,
+	ctx context.Context, files revisionfile.Store, c *core.Client, cfg mount.Config,
 ) (*core.Client, error) {
+	source, prefix := cfg.Source, cfg.Prefix
 	switch {
-	case !s.snapshot && s.revision == "":
+	case !cfg.Snapshot && s.revision == "":
 		return c, nil
 	case c.Origin() == "":
 		return nil, cliflags.Usagef(

@@ -8,6 +8,7 @@ import (
 	"os"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -50,7 +51,8 @@ func (s *mountSettings) openCluster(source string, cfg *mount.Config) (backend, 
 func (s *mountSettings) openLocal(
 	ctx context.Context, url string, point mount.Point, cfg *mount.Config, isNew bool,
 ) (backend, error) {
-	if dir := os.Getenv(localcache.DirVariable); dir != "" && point.CoversParentOf(dir+"/") {
+	dir, _ := parse.Env(localcache.DirVariable, parse.Path) // opening the cache reports an invalid path
+	if dir != "" && point.CoversParentOf(dir+"/") {
 		return backend{}, cliflags.Usagef("use the local cache in %s: it is inside the mount point; %s",
 			dir, localcache.DirRemedy)
 	}

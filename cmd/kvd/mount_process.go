@@ -34,8 +34,6 @@ const (
 	reconnectInterval = time.Second
 	// maxFindInterval is the longest time between attempts to find a revision that is unknown.
 	maxFindInterval = 5 * time.Minute
-	// revisionTimeout bounds an attempt to open a revision.
-	revisionTimeout = time.Minute
 	// startPatience is how long a new mount waits for its source before it says so.
 	startPatience = 3 * time.Second
 )
@@ -51,7 +49,7 @@ func notifyHangup(c chan<- os.Signal) {
 }
 
 // supervise keeps a mount alive until it ends. It calls ready once programs can use it.
-func (s *mountSettings) supervise(ctx context.Context, ready func()) error {
+func (s *mountSettings) supervise(ctx context.Context, source string, ready func()) error {
 	self, err := os.Executable()
 	if err != nil {
 		return fmt.Errorf("locate the kvd executable: %w", err)
@@ -65,7 +63,7 @@ func (s *mountSettings) supervise(ctx context.Context, ready func()) error {
 	signal.Notify(signals, stopSignals()...)
 	log := mountLogger()
 	supervisor := mount.Supervisor{
-		Snapshot:   s.newSnapshotFile(log),
+		Snapshot:   s.newSnapshotFile(source, log),
 		Executable: self,
 		Args:       os.Args,
 		State:      state,

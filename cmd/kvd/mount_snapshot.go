@@ -4,11 +4,18 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"log/slog"
 	"math"
 	"os"
+	"regexp"
+	"strings"
 
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/kvd-io/kvd/internal/frontend/mount"
+	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/storage/index"
 )
@@ -21,9 +28,36 @@ import (
 // A mount that cannot use the file still works. It lists from the cache, and waits if the cache has
 // lost the revision.
 
+// hubCommit matches the URL of a Hub repository at a full commit ID, whose files never change.
+var hubCommit = regexp.MustCompile(`^hf://[^@]*@[0-9a-f]{40}(/|\?|$)`)
+
+// isSnapshot reports whether a new mount of a URL is a snapshot. By default, one of a Hub repository is, because a
+// model would otherwise load from two commits if someone pushed meanwhile.
+func (s *mountSettings) isSnapshot(url string) bool {
+	return s.snapshot || (s.pinsHub && strings.HasPrefix(url, "hf://") && !hubCommit.MatchString(url))
+}
+
+// checkNames refuses a revision that has names which the mount would hide, before a job can miss them. With
+// --skip-invalid, it only warns.
+func (s *mountSettings) checkNames(ctx context.Context, cfg mount.Config) error {
+	hidden, err := filesystem.HiddenNames(ctx, cfg.Client, cfg.Prefix, cfg.Snapshot)
+	switch {
+	case err != nil:
+		return fmt.Errorf("check the names in %s: %w", cfg.Source, err)
+	case hidden.Count == 0:
+	case s.skipInvalid:
+		cfg.Logger.Warn("hiding names that the mount cannot serve", "count", hidden.Count, "example", hidden.Example)
+	default:
+		return fmt.Errorf("%s has %s that the mount cannot serve, such as %s; fix them in the bucket, or do without "+
+			`them by passing --skip-invalid, or giving a Kubernetes volume skipInvalid: "true"`,
+			cfg.Source, english.Plural(int(hidden.Count), "name", ""), hidden.Example)
+	}
+	return nil
+}
+
 // newSnapshotFile returns an empty file for the mount's revision, or nil.
-func (s *mountSettings) newSnapshotFile(log *slog.Logger) *os.File {
-	if !s.snapshot {
+func (s *mountSettings) newSnapshotFile(source string, log *slog.Logger) *os.File {
+	if !s.isSnapshot(source) {
 		return nil
 	}
 	file, err := index.CreateScratch(s.fs.SpoolDir)

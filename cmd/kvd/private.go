@@ -8,9 +8,9 @@ import (
 	"github.com/kvd-io/kvd/server"
 )
 
-// A node reaches its stores with the credentials and file permissions of the user who runs it, on behalf of
-// every client. Unless it authenticates its clients or has --insecure, it is therefore private: it listens
-// only on loopback, and admits only that user and root.
+// A node gives every client that it admits all of the cluster's values, and reaches its stores for them with the
+// credentials and file permissions of the user who runs it. Unless it authenticates its clients or has
+// --insecure, it is therefore private: it admits only that user and root, and only from its own host.
 //
 // The gRPC and HTTP ports ask the kernel who has connected. The TCP transport and gossip need no such
 // check, because they accept only secrets that a node hands out over gRPC.
@@ -19,17 +19,19 @@ const privateRemedy = "create credentials with kvctl cert node and start the nod
 	"or admit everyone with --insecure"
 
 // isPrivate reports whether the node admits only its own user.
-func (s *startSettings) isPrivate() bool {
-	return len(s.stores) > 0 && !s.authenticates() && !s.insecure
-}
+func (s *startSettings) isPrivate() bool { return !s.authenticates() && !s.insecure }
 
 // authenticates reports whether every client needs a token or a certificate.
 func (s *startSettings) authenticates() bool {
 	return s.Auth.Mode == server.AuthTokens || s.TLS.RequiresClientCerts()
 }
 
-// checkLoopback returns an error if other hosts could reach one of the node's ports.
+// checkLoopback returns an error if other hosts could reach one of the node's ports. Whoever chooses such an
+// address expects them to be admitted. The exception is kvd dev --hosts, which needs the addresses of a device.
 func (s *startSettings) checkLoopback() error {
+	if s.ownHost {
+		return nil
+	}
 	for _, l := range []struct{ flag, address string }{
 		{"--listen", s.ListenAddr},
 		{"--tcp-listen", s.tcpListen},
@@ -45,7 +47,7 @@ func (s *startSettings) checkLoopback() error {
 		}
 		if !resolved.IP.IsLoopback() {
 			return cliflags.Usagef("%s %s: the node has no authentication, so anyone on the network could "+
-				"use its object stores with its credentials; %s", l.flag, l.address, privateRemedy)
+				"use its values and its object stores; %s", l.flag, l.address, privateRemedy)
 		}
 	}
 	return nil

@@ -1,17 +1,16 @@
 package main
 
 import (
-	"errors"
 	"fmt"
-	"io"
 	"os"
 	"slices"
 	"strings"
 
 	"github.com/spf13/pflag"
-	"go.yaml.in/yaml/v3"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/cmd/internal/yamlfile"
+	"github.com/kvd-io/kvd/internal/base/parse"
 )
 
 // Every setting can come from a flag (--max-inline-size), the environment (KVD_MAX_INLINE_SIZE) or
@@ -21,7 +20,7 @@ import (
 // set in a node's environment too, so kvd does not report them as unknown.
 var clientVariables = []string{
 	"KVD_ENDPOINTS", "KVD_TOKEN", "KVD_TOKEN_FILE", "KVD_TLS", "KVD_CA", "KVD_CERT", "KVD_KEY", "KVD_SERVER_NAME",
-	"KVD_CACHE_DIR", "KVD_CACHE_SIZE", "KVD_CACHE_MEMORY", "KVD_USE_CLUSTER_STORE",
+	"KVD_CACHE_DIR", "KVD_CACHE_SIZE", "KVD_CACHE_MEMORY", "KVD_USE_CLUSTER_STORE", "KVD_WAIT_FOR_UPLOADS",
 }
 
 // loadSettings fills unset flags from the environment and the configuration file. It returns the
@@ -36,77 +35,84 @@ func loadSettings(fs *pflag.FlagSet, file string, environ []string) (unknown []s
 	if file == "" {
 		return unknown, nil
 	}
-	content, err := os.ReadFile(file)
-	if err != nil {
-		return nil, cliflags.Usagef("read configuration file: %w", err)
+	if err := loadFile(fs, file); err != nil {
+		return nil, cliflags.Usagef("read the configuration: %w", err)
 	}
-	given := map[string]bool{}
-	fs.Visit(func(f *pflag.Flag) { given[f.Name] = true })
-	return unknown, loadFile(fs, given, file, content)
+	return unknown, nil
 }
 
-func loadFile(fs *pflag.FlagSet, given map[string]bool, file string, content []byte) error {
-	at := func(n *yaml.Node, format string, args ...any) error {
-		return cliflags.Usagef("%s:%d: %s", file, n.Line, fmt.Sprintf(format, args...))
+func loadFile(fs *pflag.FlagSet, file string) error {
+	file, err := parse.Path(file) // which may come from KVD_CONFIG
+	if err != nil {
+		return err
 	}
-	dec := yaml.NewDecoder(strings.NewReader(string(content)))
-	var doc yaml.Node
-	if err := dec.Decode(&doc); errors.Is(err, io.EOF) {
-		return nil
-	} else if err != nil {
-		return cliflags.Usagef("parse configuration file %s: %w", file, err)
+	in, err := os.Open(file)
+	if err != nil {
+		return err
 	}
-	if err := dec.Decode(&yaml.Node{}); !errors.Is(err, io.EOF) {
-		return cliflags.Usagef("%s: the configuration file contains more than one document", file)
+	defer in.Close()
+	settings, err := yamlfile.Read(file, in)
+	if err != nil {
+		return err
 	}
-	top := doc.Content[0]
-	if top.Kind == yaml.ScalarNode && top.Tag == "!!null" {
-		return nil
+	fields, err := settings.Fields("the file")
+	if err != nil {
+		return err
 	}
-	if top.Kind != yaml.MappingNode {
-		return at(top, "expected a mapping of setting names to values")
+	l := fileLoader{fs: fs, seen: map[string]int{}}
+	for _, field := range fields {
+		if slices.Contains(sections, field.Name) {
+			err = l.loadSection(field)
+		} else {
+			err = l.load(field)
+		}
+		if err != nil {
+			return err
+		}
 	}
-	l := fileLoader{fs: fs, given: given, seen: map[string]int{}, at: at}
-	return l.load(top, "")
+	return nil
 }
 
 // fileLoader sets flags from a YAML configuration file.
 type fileLoader struct {
-	fs    *pflag.FlagSet
-	given map[string]bool // flags set by a source with higher precedence
-	seen  map[string]int  // line number of each setting, to detect duplicates
-	at    func(n *yaml.Node, format string, args ...any) error
+	fs   *pflag.FlagSet
+	seen map[string]int // line number of each setting, to detect one that is both inside and outside its section
 }
 
-// load applies the settings in a YAML mapping, prepending prefix to each key.
-func (l fileLoader) load(top *yaml.Node, prefix string) error {
-	for i := 0; i+1 < len(top.Content); i += 2 {
-		key, value := top.Content[i], top.Content[i+1]
-		name := prefix + key.Value
-		if value.Kind == yaml.MappingNode && prefix == "" && slices.Contains(sections, name) {
-			if err := l.load(value, name+"-"); err != nil {
-				return err
-			}
-			continue
+func (l fileLoader) loadSection(section yamlfile.Field) error {
+	fields, err := section.Value.Fields(section.Name)
+	if err != nil {
+		return err
+	}
+	for _, field := range fields {
+		field.Name = section.Name + "-" + field.Name
+		if err := l.load(field); err != nil {
+			return err
 		}
-		f := l.fs.Lookup(name)
-		if f == nil || f.Name == "config" || f.Name == "help" {
-			return l.at(key, "unknown setting %q%s; see kvd start --help", name, suggestion(l.fs, name))
-		}
-		if line, twice := l.seen[f.Name]; twice {
-			return l.at(key, "%s is already set on line %d", f.Name, line)
-		}
-		l.seen[f.Name] = key.Line
-		text, err := scalar(value)
-		if err != nil {
-			return l.at(value, "%s: %v", f.Name, err)
-		}
-		if l.given[f.Name] {
-			continue
-		}
-		if err := l.fs.Set(f.Name, text); err != nil {
-			return l.at(value, "%s: %q: %v", f.Name, text, cliflags.ValueError(err))
-		}
+	}
+	return nil
+}
+
+// load applies one setting, unless it is null or a source with a higher precedence has set it.
+func (l fileLoader) load(field yamlfile.Field) error {
+	f := l.fs.Lookup(field.Name)
+	if f == nil || f.Name == "config" || f.Name == "help" {
+		return field.Key.Errorf("unknown setting %s%s; see kvd start --help",
+			parse.Quote(field.Name), suggestion(l.fs, field.Name))
+	}
+	if line, twice := l.seen[f.Name]; twice {
+		return field.Key.Errorf("%s is already set on line %d", f.Name, line)
+	}
+	l.seen[f.Name] = field.Key.Line()
+	if field.Value.IsNull() {
+		return nil
+	}
+	text, err := flagText(f, field.Value)
+	if err != nil || f.Changed {
+		return err
+	}
+	if err := l.fs.Set(f.Name, text); err != nil {
+		return field.Value.Errorf("%s: %s: %w", f.Name, parse.Quote(text), cliflags.ValueError(err))
 	}
 	return nil
 }
@@ -115,22 +121,26 @@ func (l fileLoader) load(top *yaml.Node, prefix string) error {
 // under "rdma" sets rdma-devices.
 var sections = []string{"rdma", "shm", "tcp", "tls"}
 
-// scalar converts a YAML value to flag syntax, joining lists with commas.
-func scalar(n *yaml.Node) (string, error) {
-	switch n.Kind {
-	case yaml.ScalarNode:
-		return n.Value, nil
-	case yaml.SequenceNode:
-		var parts []string
-		for _, c := range n.Content {
-			if c.Kind != yaml.ScalarNode {
-				return "", errors.New("expected a list of scalars")
-			}
-			parts = append(parts, c.Value)
-		}
-		return strings.Join(parts, ","), nil
+// flagText converts a YAML value to the syntax of a flag.
+func flagText(f *pflag.Flag, v yamlfile.Value) (string, error) {
+	if !v.IsList() {
+		return v.Text(f.Name)
 	}
-	return "", errors.New("expected a scalar or a list")
+	items, err := v.List(f.Name)
+	if err != nil {
+		return "", err
+	}
+	entries := make([]string, len(items))
+	for i, item := range items {
+		if entries[i], err = item.Text("an entry of " + f.Name); err != nil {
+			return "", err
+		}
+	}
+	text, ok := cliflags.JoinList(f, entries)
+	if !ok {
+		return "", v.Errorf("%s: expected one value, not a list", f.Name)
+	}
+	return text, nil
 }
 
 // suggestion returns a "did you mean" hint if the given name differs from a known setting only in
@@ -139,9 +149,10 @@ func suggestion(fs *pflag.FlagSet, name string) string {
 	plain := func(s string) string {
 		return strings.NewReplacer("-", "", "_", "", ".", "").Replace(strings.ToLower(s))
 	}
+	name = plain(name)
 	found := ""
 	fs.VisitAll(func(f *pflag.Flag) {
-		if plain(f.Name) == plain(name) {
+		if plain(f.Name) == name {
 			found = fmt.Sprintf(" (did you mean %q?)", f.Name)
 		}
 	})

@@ -10,9 +10,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
@@ -23,8 +25,10 @@ import (
 
 func load(t *testing.T, args []string, env []string, yaml string) (*startSettings, []string, error) {
 	s := &startSettings{}
-	fs := pflag.NewFlagSet("start", pflag.ContinueOnError)
+	cmd := &cobra.Command{}
+	fs := cmd.Flags()
 	s.define(fs)
+	cliflags.UseParsers(cmd)
 	require.NoError(t, fs.Parse(args))
 	file := ""
 	if yaml != "" {
@@ -70,7 +74,7 @@ func TestSections(t *testing.T) {
 		"tcp:\n  listne: a\n":              `kvd.yaml:2: unknown setting "tcp-listne"`,
 		"tcp-listen: a\ntcp:\n  listen: b": "kvd.yaml:3: tcp-listen",
 		"tcp:\n  listen:\n    a: b\n":      "scalar",
-		"tcp: 7\n":                         `unknown setting "tcp"`,
+		"tcp: 7\n":                         "tcp: expected a mapping",
 		"arena-size:\n  a: b\n":            "scalar",
 	} {
 		_, _, err := load(t, nil, nil, yaml)
@@ -105,7 +109,7 @@ func TestErrorsNameTheFileAndLine(t *testing.T) {
 	}{
 		{name: "unknown key", yaml: "bootstrap-expect: 1\nlissen: 127.0.0.1:1\n", line: 2, words: `unknown setting "lissen"`},
 		{name: "misspelled key", yaml: "bootstrap_expect: 1\n", line: 1, words: `did you mean "bootstrap-expect"?`},
-		{name: "duplicate", yaml: "tick: 1s\n\ntick: 2s\n", line: 3, words: "tick is already set on line 1"},
+		{name: "duplicate", yaml: "tick: 1s\n\ntick: 2s\n", line: 3, words: `"tick" is already set on line 1`},
 		{name: "wrong type", yaml: "bootstrap-expect: one\n", line: 1, words: `bootstrap-expect: "one"`},
 		{name: "wrong size", yaml: "# sizes\narena-size: huge\n", line: 2, words: "arena-size"},
 		{name: "wrong duration", yaml: "tick: 5\n", line: 1, words: "tick"},

@@ -24,7 +24,6 @@ import (
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
-	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/origin/cloud"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
@@ -39,7 +38,9 @@ var defaultTransports = []string{"shm", "verbs", "tcp"}
 // startSettings holds the settings of "kvd start".
 type startSettings struct {
 	server.Config
-	insecure bool
+	insecure      bool
+	ownHost       bool
+	withholdsRDMA bool
 
 	stores       []string
 	file         string
@@ -126,7 +127,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 	})
 	cliflags.Group(fs, "Transport", func() {
 		fs.StringSliceVar(&s.transports, "transports", defaultTransports,
-			"read transports in order of preference: shm, verbs (RDMA), tcp")
+			"read transports in order of preference: shm, verbs (RDMA), tcp; verbs is not encrypted, "+
+				"so with TLS it is used only if this flag or an RDMA flag asks for it")
 		fs.BoolVar(&s.RequireRDMA, "require-rdma", false,
 			"fail to start unless an RDMA device can serve the whole arena")
 		fs.StringVar(&s.shmDir, "shm-dir", "",
@@ -140,7 +142,7 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 			"directory created by kvctl cert node; "+
 				"enables TLS and token authentication by setting defaults for the --tls-* and --auth* flags")
 		fs.BoolVar(&s.insecure, "insecure", false,
-			"without authentication, let anyone who can reach the node use its object stores with its credentials")
+			"without authentication, let anyone who can reach the node use its values and its object stores")
 		fs.StringVar(&s.TLS.CertFile, "tls-cert", "", "PEM certificate presented to clients and peers; enables TLS")
 		fs.StringVar(&s.TLS.KeyFile, "tls-key", "", "PEM private key for --tls-cert")
 		fs.StringVar(&s.TLS.ClientCAFile, "tls-client-ca", "", "PEM CA bundle for verifying client certificates")
@@ -182,6 +184,8 @@ func (s *startSettings) define(fs *pflag.FlagSet) {
 		s.ignoreTerm.define(fs)
 	})
 	cliflags.Hidden(fs, func() {
+		fs.BoolVar(&s.ownHost, "own-host", false,
+			"without authentication, listen beyond loopback, but still admit only this user's programs on this host")
 		fs.DurationVar(&s.BootstrapTimeout, "bootstrap-timeout", 0,
 			"how long a node without data waits to join or create a cluster (default: no limit)")
 		fs.DurationVar(&s.BootstrapDelay, "bootstrap-delay", 4*time.Second,
@@ -221,9 +225,8 @@ Every flag can also be set in the environment (KVD_DATA_DIR for --data-dir) or
 in the --config file (shards: 64). Flags override the environment, and the
 environment overrides the file.
 
-A node with a --store lets its clients use the node's credentials for that
-store. Without --credentials or --insecure, such a node therefore listens only
-on loopback, and admits only root and the user who runs the node.
+Without --credentials or --insecure, a node listens only on loopback, and admits
+only root and the user who runs the node.
 
 On SIGTERM or SIGINT, the node keeps serving the saves that need it, and waits
 until other nodes or the origins have all writes. A second signal ends the wait.
@@ -278,7 +281,7 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	}
 	s.readDomains(fs)
 	s.readSnapshotRate(fs)
-	s.TransportsByDefault = !choosesTransports(fs)
+	s.readTransports(fs)
 	cfg, err := s.config(log)
 	if err != nil {
 		return err
@@ -316,12 +319,10 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 	// Only data from an earlier run counts, and Start creates some.
 	notDisposable := server.CheckDisposable(cfg)
 	node, err := server.Start(ctx, cfg)
-	if ctx.Err() == nil && slices.Contains(s.transports, "verbs") {
+	if ctx.Err() == nil {
 		// Inspect the RDMA devices only after Start, because the data directory must be locked
 		// before any device is opened (see datadir.Dir.Fence).
-		report := doctor.Inspect(version, s.verbs,
-			doctor.Requirements{RequireRDMA: cfg.RequireRDMA, ArenaBytes: budget.Arena, TrafficClass: &s.verbs.TrafficClass})
-		report.Log(log)
+		s.logRDMA(cfg, log)
 	}
 	switch {
 	case err != nil && ctx.Err() != nil:
@@ -395,14 +396,6 @@ func (s *startSettings) logger() (*slog.Logger, error) {
 		return slog.New(slog.NewJSONHandler(os.Stderr, opts)), nil
 	}
 	return nil, cliflags.Usagef("log-format %q: must be text or json", s.logFormat)
-}
-
-// choosesTransports reports whether --transports or a flag of the verbs transport was set.
-func choosesTransports(fs *pflag.FlagSet) (found bool) {
-	fs.Visit(func(f *pflag.Flag) {
-		found = found || f.Name == "transports" || strings.HasPrefix(f.Name, cliflags.RDMAPrefix)
-	})
-	return found
 }
 
 // clearFixedDefaults zeroes the shard count and replication factor unless the user set them. Both
@@ -488,7 +481,7 @@ func (s *startSettings) wantsHugePages(fs *pflag.FlagSet) bool {
 	if fs.Changed("huge-pages") {
 		return s.HugePages
 	}
-	return slices.Contains(s.transports, "verbs") && s.verbs.HasDevice()
+	return slices.Contains(s.transports, "verbs") && !s.withholdsRDMA && s.verbs.HasDevice()
 }
 
 // availableMemory returns the bytes that this process can take within its cgroup's limit and beside
@@ -546,6 +539,10 @@ func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 		unconfine(cfg.Stores)
 		return cfg, s.checkLoopback()
 	}
+	if !s.authenticates() && s.checkLoopback() != nil {
+		log.Warn("--insecure lets anyone who can reach this node read and write all data; " +
+			"use --credentials unless the network is trusted")
+	}
 	return cfg, nil
 }
 
@@ -580,7 +577,11 @@ func (s *startSettings) providers(secure *server.TLS) ([]rdma.Provider, error) {
 			if err := cliflags.ValidateRDMA(p); err != nil {
 				return nil, cliflags.Usagef("%w", err)
 			}
-			out = append(out, p)
+			if s.withholdsRDMA {
+				out = append(out, withheldRDMA{p})
+			} else {
+				out = append(out, p)
+			}
 		default:
 			return nil, cliflags.Usagef("transports: %q: must be shm, verbs or tcp", name)
 		}

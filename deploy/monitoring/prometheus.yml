@@ -12,5 +12,7 @@ scrape_configs:
     # If the nodes use TLS:
     # scheme: https
     # tls_config: {ca_file: /etc/prometheus/kvd-ca.pem}
+    # If they also check tokens, the label "namespace" has a URL only if this token has a grant on it:
+    # authorization: {credentials_file: /etc/prometheus/kvd.token}
     static_configs:
       - targets: [node1:7403, node2:7403, node3:7403]

@@ -11,10 +11,12 @@
 #   CHECKPOINTS   a URL beside the dataset, which receives what is written to the namespace "checkpoints"
 #   FLUSH_WAIT    how long the job waits for those uploads after the command has ended (30m)
 #   MOUNT         1 to mount the namespaces on $DATASET_DIR and $CHECKPOINT_DIR, which needs FUSE
+#   SKIP_INVALID  1 to mount a dataset without the names that kvd cannot serve, such as a//b
 #   REVISION      a tag, ID or file for $DATASET_REVISION (a listing from the start of the job)
 #   CACHE_MEMORY  kvd's memory on each host (16GiB)
 #   CACHE_DIR     a directory on each of a host's own drives, separated by commas (/tmp)
 #   HOST_SUFFIX   what turns a host's name into its name on a faster network, such as -ib
+#   RDMA          1 to read over RDMA, which is not encrypted, instead of over TCP with TLS
 #   SERVERS       how many hosts run servers, 3 or 5; the others run cache nodes (5 from 32 hosts on)
 #   STATE         a URL at which the dataset's tags outlive the job, for one job at a time
 #   RESUME_JOB    the ID of a job that ended before its uploads, to take over its cluster
@@ -227,15 +229,18 @@ despite_signals() {
 start_nodes() {
 	KVD_ENDPOINTS=$(commas "${servers[@]/%/$suffix:7400}")
 	export KVD_ENDPOINTS KVD_CA=$state/$cluster/ca.crt KVD_TOKEN_FILE=$state/$cluster/root.token
-	local drive_options=()
+	local options=()
+	if [ "$rdma" = 1 ]; then
+		options+=(--transports "shm,verbs,tcp")
+	fi
 	if ((${#drives[@]} > 1)); then
-		drive_options+=(--write-dir "$(commas "${drives[@]/%//data-$cluster/writes}")")
-		drive_options+=(--disk-cache-dir "$(commas "${drives[@]/%//data-$cluster/cache}")")
+		options+=(--write-dir "$(commas "${drives[@]/%//data-$cluster/writes}")")
+		options+=(--disk-cache-dir "$(commas "${drives[@]/%//data-$cluster/cache}")")
 	fi
 	# Without a memory budget, kvd would size itself to the memory limit of the whole job.
 	start_step node -- run_node --listen :7400 --join "$KVD_ENDPOINTS" --credentials "$state/$cluster/node" \
 		--data-dir "$scratch/data-$cluster" --shm-dir "$scratch/shm" --memory "${CACHE_MEMORY:-16GiB}" \
-		"${drive_options[@]}" "${stores[@]}" "$@"
+		"${options[@]}" "${stores[@]}" "$@"
 	await_step node 300 kvctl namespace ls
 	# A node that joins later takes over chunks that are already cached, but the job can do without it.
 	local deadline=$((SECONDS + 30))
@@ -392,12 +397,18 @@ server_count=${SERVERS:-$((${#hosts[@]} < 32 ? 3 : 5))}
 if [[ $server_count != [35] ]]; then
 	die "SERVERS must be 3 or 5"
 fi
+rdma=${RDMA:-0}
+if [[ $rdma != [01] ]]; then
+	die "RDMA must be 0 or 1"
+fi
 if [ -n "${STATE:-}" ] && [ -n "${CHECKPOINTS:-}" ]; then
 	die "a job with CHECKPOINTS cannot use STATE; to share a listing, set REVISION to a revision file"
 fi
 state_url=${STATE:-file://$state/store}
 stores+=(--store "$state_url")
 state_options=(--state "$(bare "$state_url")/kvd")
+# The script waits for the uploads itself, once the command has ended on all hosts.
+export KVD_WAIT_FOR_UPLOADS=${KVD_WAIT_FOR_UPLOADS:-0}
 trap finish EXIT
 trap 'forward TERM' TERM
 trap 'forward USR1' USR1
@@ -413,7 +424,7 @@ serving=1
 choose_revision
 
 if [ "${MOUNT:-0}" = 1 ]; then
-	mount_namespace dataset --revision "$DATASET_REVISION"
+	mount_namespace dataset --revision "$DATASET_REVISION" --skip-invalid="${SKIP_INVALID:-0}"
 	export DATASET_DIR=$scratch/dataset
 	if [ -n "${CHECKPOINTS:-}" ]; then
 		mount_namespace checkpoints

@@ -1,5 +1,5 @@
 # Every flag of `kvd start --help` is a setting here. Without changes, this file runs a single node
-# that accepts only local clients, which need KVD_ENDPOINTS=127.0.0.1:7400.
+# that admits only root and the user kvd on this host. They need KVD_ENDPOINTS=127.0.0.1:7400.
 data-dir: /var/lib/kvd
 shm-dir: /run/kvd
 
@@ -13,8 +13,11 @@ shm-dir: /run/kvd
 #role: cache
 
 # A directory from `kvctl cert node`, owned by the user kvd. It enables TLS and tokens.
-# Without it, a node that has a store stays on loopback, and admits only root and the user kvd.
+# Other users and other hosts are admitted only with this, or with "insecure: true", which admits everyone.
 #credentials: /etc/kvd/credentials
+
+# RDMA is not encrypted, so a node with credentials uses it only if you set this.
+#transports: [shm, verbs, tcp]
 
 # A directory on each drive, owned by the user kvd. A save gets half of the rate of those in write-dir.
 #disk-cache-dir: [/mnt/nvme0/kvd/cache, /mnt/nvme1/kvd/cache]

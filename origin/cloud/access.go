@@ -18,6 +18,8 @@ import (
 	"golang.org/x/oauth2"
 	"golang.org/x/sync/singleflight"
 
+	"github.com/kvd-io/kvd/internal/base/parse"
+	"github.com/kvd-io/kvd/internal/base/storeenv"
 	"github.com/kvd-io/kvd/origin"
 )
 
@@ -90,12 +92,28 @@ func environmentCAs() (cas []byte, only bool) {
 		}
 	}
 	for _, path := range paths {
-		if text, err := os.ReadFile(path); err == nil {
+		if text, err := parse.ReadFile(path); err == nil {
 			cas = append(cas, text...)
 			cas = append(cas, '\n')
 		}
 	}
 	return cas, file != "" && len(dirs) > 0
+}
+
+// readSettingsFile reads a text file that a provider's variable or profile names.
+func readSettingsFile(path string) ([]byte, error) {
+	return parse.ReadText(storeenv.Env(os.Getenv).ExpandPath(path))
+}
+
+// checkFileSizes applies the limit on files to those that some variables name, and that an SDK would read whole.
+func checkFileSizes(variables ...string) error {
+	for _, variable := range variables {
+		path := os.Getenv(variable)
+		if info, err := os.Stat(path); err == nil && info.Size() > parse.MaxFileSize {
+			return fmt.Errorf("%s is larger than the limit of %d MiB; check %s", path, parse.MaxFileSize>>20, variable)
+		}
+	}
+	return nil
 }
 
 // Service is equal for two Settings only if a URL names the same objects under both. It is empty for the
@@ -187,10 +205,11 @@ var (
 	errNoAWSCredentials = noCredentials("AWS",
 		"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, set AWS_PROFILE, or run aws sso login"+publicRemedy)
 	errNoGoogleCredentials = noCredentials("Google Cloud",
-		"set GOOGLE_APPLICATION_CREDENTIALS, or run gcloud auth application-default login"+publicRemedy)
+		"set GOOGLE_APPLICATION_CREDENTIALS to a file that exists, or run gcloud auth application-default login"+
+			publicRemedy)
 	errNoAzureCredentials = noCredentials("Azure",
 		"set AZURE_STORAGE_CONNECTION_STRING, assign a managed identity, or run az login"+publicRemedy)
-	errNoHubCredentials = noCredentials("Hugging Face", "set HF_TOKEN, or run hf auth login")
+	errNoHubCredentials = noCredentials("Hugging Face", "check HF_TOKEN and HF_PROFILE")
 )
 
 // noCredentials returns the error for a provider that has supplied no credentials.

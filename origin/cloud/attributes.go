@@ -109,6 +109,10 @@ func (b *s3Bucket) create(
 	ctx context.Context, w origin.Write, request func(c *s3.Client, headers func(*s3.Options)) error,
 ) error {
 	headers := b.options.encrypted(w.Headers)
+	if b.isDirectoryBucket() { // which would refuse the object
+		delete(headers, layout.Tagging)
+		delete(headers, layout.Redirect)
+	}
 	send := func(c *s3.Client) error {
 		return request(c, func(o *s3.Options) {
 			for name, value := range headers {
@@ -170,6 +174,14 @@ func (o gcsObject) attributes() string {
 	})
 }
 
+// gcsStorageClass returns the class that w asks for, or "" if the object gets the bucket's default.
+func gcsStorageClass(w origin.Write) string {
+	if class := w.Headers[layout.StorageClass]; slices.Contains(gcsStorageClasses, class) {
+		return class
+	}
+	return ""
+}
+
 func resourceOf(w origin.Write) gcsResource {
 	a := gcsAttributes{
 		ContentType:        w.ContentType,
@@ -178,10 +190,9 @@ func resourceOf(w origin.Write) gcsResource {
 		ContentDisposition: w.Headers[layout.ContentDisposition],
 		ContentEncoding:    w.Headers[layout.ContentEncoding],
 		ContentLanguage:    w.Headers[layout.ContentLanguage],
+		StorageClass:       gcsStorageClass(w),
 	}
-	if class := w.Headers[layout.StorageClass]; slices.Contains(gcsStorageClasses, class) {
-		a.StorageClass = class
-	} else {
+	if a.StorageClass == "" {
 		reportDroppedClass(w)
 	}
 	return gcsResource{Name: w.Key, gcsAttributes: a, kmsKey: w.Headers[layout.EncryptionKey]}

@@ -65,6 +65,9 @@ func normalizeAzure(u objecturl.URL, query url.Values) (objecturl.URL, url.Value
 type azureSettings storeenv.AzureAccount
 
 func resolveAzure(query url.Values) (Settings, CredentialSource, error) {
+	if err := checkFileSizes("AZURE_CLIENT_CERTIFICATE_PATH", "AZURE_FEDERATED_TOKEN_FILE"); err != nil {
+		return Settings{}, nil, err
+	}
 	s := azureSettings(storeenv.Env(os.Getenv).Azure())
 	account := cmp.Or(query.Get("account_name"), s.Account)
 	if s.Account != "" && s.Account != account {

@@ -32,7 +32,7 @@ type api interface {
 	close()
 }
 
-// An orderAPI is an api that can tell, after a listing, that its store does not keep byte order.
+// An orderAPI is an api that can tell, at the latest after a listing, that its store does not keep byte order.
 type orderAPI interface {
 	unsorted() bool
 }
@@ -272,7 +272,16 @@ func (b body) Read(p []byte) (int, error) {
 }
 
 func (b *bucket) List(ctx context.Context, q origin.Query) (origin.Page, error) {
+	if a, ok := b.api.(directoryAPI); ok && a.isDirectoryBucket() && !q.Shallow && !isDirectory(q.Prefix) {
+		return b.listMatches(ctx, q)
+	}
 	return b.listPage(ctx, q, cursor{})
+}
+
+// IsUnsorted implements origin.OrderReporter.
+func (b *bucket) IsUnsorted() bool {
+	order, ok := b.api.(orderAPI)
+	return ok && order.unsorted()
 }
 
 // list is like api.list. A listing names no key, so only its bucket can be missing.
@@ -324,10 +333,7 @@ func (b *bucket) listPage(ctx context.Context, q origin.Query, at cursor) (origi
 		return origin.Page{}, fmt.Errorf("%w: there is no object with the prefix %q; check its spelling, or add one",
 			origin.ErrEmpty, b.prefix)
 	}
-	page := origin.Page{Objects: listed[:0]}
-	if order, ok := b.api.(orderAPI); ok {
-		page.Unsorted = order.unsorted()
-	}
+	page := origin.Page{Objects: listed[:0], Unsorted: b.IsUnsorted()}
 	for _, obj := range listed {
 		if obj.Key == "" || !strings.HasPrefix(obj.Key, absolute.Prefix) {
 			return origin.Page{}, malformed("the listing has an entry without the requested prefix")

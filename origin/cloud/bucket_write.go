@@ -116,9 +116,17 @@ func (b writableBucket) CopyPart(
 func (b writableBucket) Complete(
 	ctx context.Context, w origin.Write, u origin.Upload, parts []origin.Part,
 ) (string, error) {
-	return b.receipt(ctx, func() (string, error) {
+	version, err := b.receipt(ctx, func() (string, error) {
 		return b.writer.complete(ctx, b.absolute(w), b.absoluteUpload(u), parts)
 	})
+	// These refusals concern the upload itself, so repeating its completion would never succeed.
+	switch {
+	case errors.Is(err, errConcurrentWrite):
+		return "", origin.ErrOvertaken
+	case errors.Is(err, errDamaged):
+		return "", replaceCause(err, origin.ErrNoUpload)
+	}
+	return version, err
 }
 
 func (b writableBucket) Abort(ctx context.Context, u origin.Upload) error {

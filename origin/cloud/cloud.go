@@ -19,12 +19,12 @@ import (
 	"path"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 
 	"golang.org/x/net/http/httpproxy"
 
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/origin"
 )
 
@@ -217,7 +217,7 @@ func boolParameter(query url.Values, name string, fallback bool) (bool, error) {
 	if !query.Has(name) {
 		return fallback, nil
 	}
-	v, err := strconv.ParseBool(query.Get(name))
+	v, err := parse.Bool(query.Get(name))
 	if err != nil {
 		return false, fmt.Errorf("the parameter %s must be true or false", name)
 	}

@@ -41,6 +41,13 @@ type subject struct {
 	// archive makes an object unreadable until it is restored.
 	archive func(key string) error
 
+	// otherClass is a storage class that is not the bucket's default, and whose objects can be read at once.
+	otherClass string
+	// folders returns the folders below a directory, in a store where they outlive their objects.
+	folders func(dir string) ([]string, error)
+	// wrongRegionURL is like url, with a region that is not the bucket's.
+	wrongRegionURL string
+
 	// These are like url, with a bucket that does not exist, credentials that the store rejects, and an
 	// endpoint where nothing listens. No error may contain the constant secret.
 	missingURL, deniedURL, unreachableURL string
@@ -80,6 +87,11 @@ func conform(t *testing.T, s subject) {
 		{name: "copy", applies: !s.readOnly, run: testCopy},
 		{name: "append", applies: !s.readOnly, run: testAppend},
 		{name: "conditions", applies: !s.readOnly, run: testConditions},
+		{name: "overtaken", applies: !s.readOnly, run: testOvertaken},
+		{name: "refused-creations", applies: !s.readOnly, run: testRefusedCreations},
+		{name: "storage-class", applies: s.otherClass != "", run: testStorageClass},
+		{name: "folders", applies: s.folders != nil, run: testFolders},
+		{name: "region", applies: s.wrongRegionURL != "", run: testRegion},
 		{name: "written-attributes", applies: !s.readOnly, run: testWrittenAttributes},
 	}
 	for _, test := range tests {

@@ -38,6 +38,7 @@ func instanceCredentials(t *testing.T, service http.HandlerFunc) (got Credential
 	isolate(t)
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "false")
 	t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", server.URL)
+	t.Setenv("AWS_REGION", "us-east-1") // so that the service is asked only for credentials
 	// The SDK gives the service half a second, which a busy machine can exceed. In a bubble, no time
 	// passes while a goroutine waits for a socket.
 	testutil.Bubble(t, func(t *testing.T) {

@@ -140,6 +140,9 @@ func TestErrorClasses(t *testing.T) {
 		{schemes: "s3", reply: reply{503, "SlowDown"}, atFirst: unavailable, later: unavailable},
 		{schemes: "s3", reply: reply{503, "XMinioServerNotInitialized"}, atFirst: unavailable, later: unavailable},
 
+		{schemes: "gs", reply: reply{412, "orgPolicyConstraintFailed"}, atFirst: misconfigured, later: misconfigured},
+		{schemes: "gs", reply: reply{403, "retentionPolicyNotMet"}, atFirst: denied, later: denied},
+		{schemes: "gs", reply: reply{409, "conflict"}, atFirst: unavailable, later: unavailable},
 		{schemes: "gs", reply: reply{401, "authError"}, atFirst: denied, later: unavailable},
 		{schemes: "gs", reply: reply{403, "forbidden"}, atFirst: denied, later: denied},
 		{schemes: "gs", reply: reply{403, "accountDisabled"}, atFirst: denied, later: denied},

@@ -5,15 +5,20 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"io"
+	"io/fs"
 	"net/http"
 	"net/url"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	"cloud.google.com/go/compute/metadata"
 	"golang.org/x/oauth2"
 	"golang.org/x/oauth2/google"
 
@@ -23,8 +28,14 @@ import (
 
 const gcsScope = "https://www.googleapis.com/auth/devstorage.read_write"
 
-func resolveGCS(url.Values) (Settings, CredentialSource, error) {
+func resolveGCS(query url.Values) (Settings, CredentialSource, error) {
 	emulator := storeenv.Env(os.Getenv).Endpoint("gs")
+	if anonymous, err := boolParameter(query, "anonymous", emulator != ""); err == nil && !anonymous {
+		// A missing file may still appear, as when a secret is mounted late.
+		if _, _, err := readGoogleFile(); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return Settings{}, nil, fmt.Errorf("load the Google Cloud credentials: %w", err)
+		}
+	}
 	return Settings{Endpoint: emulator}, newOAuthTokens(loadGoogleTokens), nil
 }
 
@@ -32,7 +43,42 @@ func loadGoogleTokens() (oauth2.TokenSource, error) {
 	// Requests for tokens ignore the context of the read that triggers them, so they need their
 	// own timeout.
 	ctx := context.WithValue(context.Background(), oauth2.HTTPClient, &http.Client{Timeout: credentialsTimeout})
-	return google.DefaultTokenSource(ctx, gcsScope)
+	text, kind, err := readGoogleFile()
+	if err != nil {
+		return nil, err
+	}
+	if text == nil {
+		// google.DefaultTokenSource would first try ~/.config/gcloud, even if CLOUDSDK_CONFIG names another directory.
+		if !metadata.OnGCE() {
+			return nil, errors.New("there is no file of credentials, and this host is not in Google Cloud")
+		}
+		return google.ComputeTokenSource("", gcsScope), nil
+	}
+	credentials, err := google.CredentialsFromJSONWithType(ctx, text, kind, gcsScope)
+	if err != nil {
+		return nil, err
+	}
+	return credentials.TokenSource, nil
+}
+
+// readGoogleFile returns the file that has the Application Default Credentials, or nil if there is none.
+// Google's library for Go would ignore CLOUDSDK_CONFIG, and so use another account than gcloud and Python.
+func readGoogleFile() ([]byte, google.CredentialsType, error) {
+	named := os.Getenv("GOOGLE_APPLICATION_CREDENTIALS")
+	dir := cmp.Or(os.Getenv("CLOUDSDK_CONFIG"), "~/.config/gcloud")
+	path := cmp.Or(named, filepath.Join(dir, "application_default_credentials.json"))
+	text, err := readSettingsFile(path)
+	if _, isUnreadable := errors.AsType[*fs.PathError](err); isUnreadable && named == "" {
+		return nil, "", nil
+	}
+	if err != nil {
+		return nil, "", err
+	}
+	var document struct{ Type google.CredentialsType }
+	if json.Unmarshal(text, &document) != nil || document.Type == "" { // the cause may quote a secret
+		return nil, "", fmt.Errorf("%s is not a JSON file of credentials; download it again", path)
+	}
+	return text, document.Type, nil
 }
 
 func newGCS(query url.Values, a Access) (func(bucket string) api, error) {
@@ -155,8 +201,15 @@ func (b *gcsBucket) causeOf(resp *http.Response, body []byte) error {
 		return errNoBucket
 	case resp.StatusCode == http.StatusServiceUnavailable && mentions(`"backenderror"`):
 		return serviceUnavailable{statusError(resp.StatusCode, "")}
+	case resp.StatusCode == http.StatusPreconditionFailed && mentions("orgpolicyconstraintfailed"):
+		return explain(origin.ErrMisconfigured, "an organization policy forbids the request; "+
+			"check its constraints, such as those on encryption")
+	case rejected && (mentions("objectunderactivehold") || mentions("retentionpolicynotmet")):
+		return explain(origin.ErrDenied, "the object is under a hold or a retention policy; release it, or wait")
 	case rejected && mentions(`ratelimitexceeded"`):
 		return origin.Answered(explain(origin.ErrOverloaded, "check the project's limit on requests"))
+	case rejected && mentions("different storage classes"):
+		return errMixedClasses
 	case rejected && mentions("requester pays"):
 		return explain(origin.ErrMisconfigured, "the bucket charges its requesters; add user_project=PROJECT to the URL")
 	case rejected && mentions("cloud kms"):

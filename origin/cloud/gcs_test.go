@@ -12,8 +12,10 @@ import (
 	"mime/multipart"
 	"net/http"
 	"net/http/httptest"
+	"path"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -29,6 +31,8 @@ import (
 func TestGCS(t *testing.T) {
 	s := subject{
 		url:        "gs://bucket",
+		otherClass: "NEARLINE",
+		folders:    gcsFolders(t, "gs://bucket"),
 		missingURL: "gs://none",
 		attributes: objectAttributes(map[string]string{
 			layout.StorageClass:  "NEARLINE",
@@ -50,6 +54,7 @@ func TestGCS(t *testing.T) {
 		g.requesterPays = true
 		require.ErrorContains(t, open(t, s.url, "").Check(t.Context()), "user_project")
 		s.url += "?user_project=p"
+		s.folders = nil
 		s.missingURL += "?user_project=p"
 		s.deniedURL = "gs://bucket?user_project=other"
 		s.versioned = true
@@ -132,10 +137,12 @@ type fakeGCS struct {
 	requesterPays bool // requests must name the project "p"
 	keepsSources  bool // deleteSourceObjects is ignored
 	lostCompose   int  // the number of the compose that fails after it has taken effect
+	defaultClass  string
 
 	mu                sync.Mutex
 	objects           map[string]fakeObject
 	noncurrent        map[string][]fakeObject // nil unless the bucket keeps versions
+	folders           map[string]bool         // which outlive their objects, as in a hierarchical bucket
 	generation        int
 	composes, deletes int
 }
@@ -150,12 +157,13 @@ type fakeObject struct {
 }
 
 func startGCS(t *testing.T) *fakeGCS {
-	g := &fakeGCS{objects: map[string]fakeObject{}}
+	g := &fakeGCS{defaultClass: "STANDARD", objects: map[string]fakeObject{}, folders: map[string]bool{}}
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /storage/v1/b/bucket", func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprintf(w, `{"versioning": {"enabled": %t}}`, g.noncurrent != nil)
 	})
 	mux.HandleFunc("GET /storage/v1/b/bucket/o", g.list)
+	mux.HandleFunc("GET /storage/v1/b/bucket/folders", g.listFolders)
 	mux.HandleFunc("/storage/v1/b/bucket/o/{name}", g.object)
 	mux.HandleFunc("POST /storage/v1/b/bucket/o/{name}/compose", g.compose)
 	mux.HandleFunc("POST /upload/storage/v1/b/bucket/o", g.insert)
@@ -235,6 +243,16 @@ func (g *fakeGCS) list(w http.ResponseWriter, r *http.Request) {
 	_ = json.NewEncoder(w).Encode(page)
 }
 
+func (g *fakeGCS) listFolders(w http.ResponseWriter, r *http.Request) {
+	var page struct{ Items []gcsSource }
+	for name := range g.folders {
+		if strings.HasPrefix(name, r.URL.Query().Get("prefix")) {
+			page.Items = append(page.Items, gcsSource{Name: name})
+		}
+	}
+	_ = json.NewEncoder(w).Encode(page)
+}
+
 func (g *fakeGCS) object(w http.ResponseWriter, r *http.Request) {
 	obj, ok := g.find(r.PathValue("name"), r.URL.Query().Get("generation"))
 	switch {
@@ -263,6 +281,10 @@ func (g *fakeGCS) store(w http.ResponseWriter, r *http.Request, resource gcsReso
 		w.WriteHeader(http.StatusPreconditionFailed)
 		return
 	}
+	for dir := path.Dir(resource.Name); dir != "."; dir = path.Dir(dir) {
+		g.folders[dir+"/"] = true
+	}
+	resource.StorageClass = cmp.Or(resource.StorageClass, g.defaultClass)
 	g.generation++
 	obj := fakeObject{resource.Name, strconv.Itoa(len(data)), strconv.Itoa(g.generation), "", resource.gcsAttributes, data}
 	if key := r.URL.Query().Get("kmsKeyName"); key != "" {
@@ -306,6 +328,12 @@ func (g *fakeGCS) compose(w http.ResponseWriter, r *http.Request) {
 		obj, ok := g.find(source.Name, source.Generation)
 		if !ok {
 			w.WriteHeader(http.StatusNotFound)
+			return
+		}
+		if class := cmp.Or(request.Destination.StorageClass, g.defaultClass); obj.StorageClass != class {
+			w.WriteHeader(http.StatusBadRequest)
+			fmt.Fprintf(w, `{"error": {"message": "Cannot compose object with destination storage class %s from source `+
+				`components that have different storage classes (%s)."}}`, class, obj.StorageClass)
 			return
 		}
 		data = append(data, obj.data...)

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
+	"path"
 	"slices"
 	"strings"
 
@@ -15,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // The multipart uploads of GCS cannot be conditional (https://cloud.google.com/storage/docs/request-preconditions),
@@ -28,6 +30,15 @@ import (
 // versioning and early deletion fees (https://cloud.google.com/storage/docs/composing-objects). It also
 // means that a request cannot be repeated. The tree and its names therefore depend only on the parts,
 // and each attempt, on whichever node, composes only the groups that are still needed.
+//
+// GCS composes only sources that have the storage class of the destination, so the temporary objects
+// get the class of the final one. They hold the same data, so they get its encryption key too. Any node
+// can send a part and knows only the upload's ID, which therefore has both, as in
+//
+//	.kvd-uploads/RANDOM,NEARLINE,projects%2Fp%2FcryptoKeys%2Fk,
+//
+// The ID does not end in a slash, because a bucket with a hierarchical namespace would keep a folder
+// for each upload after its objects are gone.
 
 const (
 	maxComposeSources = 32
@@ -35,6 +46,10 @@ const (
 	composeConcurrency = 16
 	groupPrefix        = "group-"
 )
+
+// errMixedClasses means that a source of a composition has another storage class than the destination.
+// For example, a lifecycle rule may have changed the class of a part.
+var errMixedClasses = explain(origin.ErrNoUpload, "its parts do not have the storage class of the object")
 
 // A gcsComposition is a request to concatenate at most maxComposeSources objects.
 type gcsComposition struct {
@@ -99,22 +114,38 @@ func (b *gcsBucket) compose(ctx context.Context, c gcsComposition, query url.Val
 	return b.post(ctx, address, "application/json", bytes.NewReader(body), int64(len(body)))
 }
 
-func (*gcsBucket) createUpload(_ context.Context, _ origin.Write, uploadDir string) (string, error) {
-	return uploadDir + rand.Text() + "/", nil
+func (*gcsBucket) createUpload(_ context.Context, w origin.Write, uploadDir string) (string, error) {
+	key := url.QueryEscape(w.Headers[layout.EncryptionKey])
+	return fmt.Sprintf("%s%s,%s,%s,", uploadDir, rand.Text(), gcsStorageClass(w), key), nil
+}
+
+// temporaryResource describes the temporary object of an upload that has a name.
+func temporaryResource(u origin.Upload, name string) gcsResource {
+	resource := gcsResource{Name: name}
+	_, id := path.Split(u.ID)
+	if fields := strings.Split(id, ","); len(fields) > 2 {
+		resource.StorageClass = fields[1]
+		resource.kmsKey, _ = url.QueryUnescape(fields[2]) // createUpload has escaped it
+	}
+	return resource
 }
 
 func (b *gcsBucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, data *origin.Payload) (string, error) {
 	name := fmt.Sprint("part-", p.Number)
-	_, err := b.insert(ctx, gcsResource{Name: u.ID + name}, url.Values{}, data)
+	_, err := b.insert(ctx, temporaryResource(u, u.ID+name), url.Values{}, data)
 	return name, err
 }
 
-// copyPart composes a part from all of the source, which moves no data.
+// copyPart composes a part from all of the source, which moves no data. It fails if the source has another
+// storage class than the upload, and the caller then sends the bytes.
 func (b *gcsBucket) copyPart(
 	ctx context.Context, u origin.Upload, _ origin.Part, source origin.Range,
 ) (string, error) {
 	const name = "copy"
-	c := gcsComposition{Destination: gcsResource{Name: u.ID + name}, Sources: []gcsSource{{source.Key, source.Version}}}
+	c := gcsComposition{
+		Destination: temporaryResource(u, u.ID+name),
+		Sources:     []gcsSource{{source.Key, source.Version}},
+	}
 	_, err := b.compose(ctx, c, url.Values{})
 	return name, err
 }
@@ -162,7 +193,7 @@ func (b *gcsBucket) composeChildren(
 			name := temporaryName(u, child)
 			err := b.composeChildren(ctx, u, child, existing)
 			if err == nil {
-				_, err = b.compose(ctx, compositionOf(gcsResource{Name: name}, u, child), url.Values{})
+				_, err = b.compose(ctx, compositionOf(temporaryResource(u, name), u, child), url.Values{})
 			}
 			if errors.Is(err, origin.ErrNotFound) {
 				// A delayed request of an earlier attempt may have composed the group.

@@ -10,9 +10,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
-	"os"
 	"path"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -57,8 +55,6 @@ var (
 	exhaustedLimit = regexp.MustCompile(`;\s*r=0\s*;\s*t=(\d+)`)
 )
 
-const hubLogin = "set HF_TOKEN in the node's environment, or run hf auth login there"
-
 var (
 	errHubPath = errors.New("no repository is named; write it in full, as in hf://ORG/MODEL or " +
 		"hf://datasets/ORG/NAME@REVISION/PATH")
@@ -66,8 +62,10 @@ var (
 		"a dataset's starts with datasets/; for a private one, %s", errMissing, hubLogin)
 	errNoRevision = fmt.Errorf("%w: the repository has no such branch, tag or commit; check what follows the @, "+
 		"and write a slash in it as %%2F", errMissing)
-	errGated = fmt.Errorf("%w: the repository is gated; request access on its page, and with a token of that "+
-		"account, %s", origin.ErrDenied, hubLogin)
+	errAllowance = fmt.Errorf("%w: the account has used up its allowance of downloads from the Hub; wait until it is "+
+		"renewed, or raise it in the account's settings", origin.ErrDenied)
+	errGated = fmt.Errorf("%w: the repository is gated; request access on its page, and for that account, %s",
+		origin.ErrDenied, hubLogin)
 )
 
 // A hub is the state that the origins of one store share.
@@ -114,34 +112,6 @@ func newHub(query url.Values, a Access) (*hub, error) {
 		access:    a,
 		anonymous: anonymous,
 	}, nil
-}
-
-func resolveHub(query url.Values) (Settings, CredentialSource, error) {
-	endpoint := cmp.Or(query.Get("endpoint"), os.Getenv("HF_ENDPOINT"))
-	return Settings{Endpoint: endpoint}, &hubToken{reloadable[string]{load: loadHubToken}}, nil
-}
-
-// A hubToken is the CredentialSource of the Hub.
-type hubToken struct{ reloadable[string] }
-
-func (t *hubToken) Get(context.Context) (Credentials, error) {
-	token, err := t.get()
-	return Credentials{Token: token}, err
-}
-
-// loadHubToken looks where huggingface_hub does. It returns "" if there is no token.
-func loadHubToken() (string, error) {
-	if token := cmp.Or(os.Getenv("HF_TOKEN"), os.Getenv("HUGGING_FACE_HUB_TOKEN")); token != "" {
-		return strings.TrimSpace(token), nil
-	}
-	cacheHome := cmp.Or(os.Getenv("XDG_CACHE_HOME"), "~/.cache")
-	hubHome := cmp.Or(os.Getenv("HF_HOME"), filepath.Join(cacheHome, "huggingface"))
-	file := cmp.Or(os.Getenv("HF_TOKEN_PATH"), filepath.Join(hubHome, "token"))
-	if inHome, ok := strings.CutPrefix(file, "~/"); ok {
-		file = filepath.Join(os.Getenv("HOME"), inHome)
-	}
-	token, _ := os.ReadFile(file) // public repositories need none, and the errors of others name the remedy
-	return strings.TrimSpace(string(token)), nil
 }
 
 // open returns the driver for what follows hf:// in a URL.
@@ -370,6 +340,8 @@ func (r *hubRepository) causeOf(resp errorResponse) error {
 		return errGated
 	case code == "RevisionNotFound":
 		return errNoRevision
+	case code == "EgressLimitReached", status == http.StatusPaymentRequired:
+		return errAllowance
 	case refused && !r.hub.owns(req.URL):
 		return fmt.Errorf("%w: the download server %s refuses the address that the Hub gave; "+
 			"check the node's proxy and firewall", origin.ErrDenied, r.hub.hostOf(req.URL, req))
@@ -377,8 +349,7 @@ func (r *hubRepository) causeOf(resp errorResponse) error {
 		r.reloadCredentials() // the Hub does not admit that a private repository exists
 		return errNoRepository
 	case status == http.StatusUnauthorized:
-		return fmt.Errorf("%w: the Hub rejects the token; with a valid one, %s",
-			origin.ErrDenied, hubLogin)
+		return fmt.Errorf("%w: the Hub rejects the token, which may have expired; %s", origin.ErrDenied, hubLogin)
 	case status == http.StatusForbidden:
 		return fmt.Errorf("%w: the Hub refuses the request; check on the repository's page that it is "+
 			"available, and that the node's token may read it", origin.ErrDenied)
@@ -515,6 +486,7 @@ func (r *hubRepository) find(ctx context.Context, key, version string) (hubFile,
 	if !validHash.MatchString(hash) || !validCommit.MatchString(commit) {
 		return hubFile{}, origin.ErrChanged
 	}
+	commit = r.confine(commit)
 	return r.files.get(ctx, fileID(key, hash), func() (hubFile, error) {
 		f, err := r.resolve(ctx, commit, key)
 		if isGone(err) {
@@ -527,12 +499,21 @@ func (r *hubRepository) find(ctx context.Context, key, version string) (hubFile,
 	})
 }
 
+// confine returns the commit at which to look for a version that a client has named. A URL that names a
+// commit gives access to no other. A branch or tag may have been at any commit before.
+func (r *hubRepository) confine(commit string) string {
+	if validCommit.MatchString(r.revision) {
+		return r.revision
+	}
+	return commit
+}
+
 func isGone(err error) bool {
 	return errors.Is(err, errNoRevision) || errors.Is(err, origin.ErrNotFound)
 }
 
 func (r *hubRepository) head(ctx context.Context, key, versionID string) (origin.Object, string, error) {
-	revision := cmp.Or(versionID, r.revision)
+	revision := r.confine(cmp.Or(versionID, r.revision))
 	f, err := r.resolve(ctx, revision, key)
 	if errors.Is(err, errNoRevision) && revision != r.revision {
 		return origin.Object{}, "", origin.ErrNotFound

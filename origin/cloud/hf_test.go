@@ -158,7 +158,14 @@ func TestHubErrors(t *testing.T) {
 			token:   secret,
 			options: hubtest.Options{},
 			class:   origin.ErrDenied,
-			text:    "rejects the token",
+			text:    "may have expired; create a lasting token",
+		},
+		{
+			name:    "allowance",
+			url:     "org/name",
+			options: hubtest.Options{AllowanceUsed: true},
+			class:   origin.ErrDenied,
+			text:    "allowance",
 		},
 		{
 			name:    "revision",
@@ -225,19 +232,19 @@ func TestHubRedirectTargets(t *testing.T) {
 		withToken
 	)
 	for location, want := range map[string]outcome{
-		"/hub/api/resolve-cache/x":             withToken,
-		"https://mirror.example:8443/x":        withoutToken,
-		"https://cdn.mirror.example/x":         withoutToken,
-		"https://cas-bridge.xethub.hf.co/x":    withoutToken,
-		"https://huggingface.co/x":             withoutToken,
-		"https://files.example/x":              withoutToken,
-		"http://mirror.example/x":              refused,
-		"http://cdn-lfs.hf.co/x":               refused,
-		"https://nothf.co/x":                   refused,
-		"https://hf.co.example/x":              refused,
-		"https://hf.co@169.254.169.254/latest": refused,
-		"//169.254.169.254/latest":             refused,
-		"file:///etc/passwd":                   refused,
+		"/hub/api/resolve-cache/x":          withToken,
+		"https://mirror.example:8443/x":     withoutToken,
+		"https://cdn.mirror.example/x":      withoutToken,
+		"https://cas-bridge.xethub.hf.co/x": withoutToken,
+		"https://huggingface.co/x":          withoutToken,
+		"https://files.example/x":           withoutToken,
+		"http://mirror.example/x":           refused,
+		"http://cdn-lfs.hf.co/x":            refused,
+		"https://nothf.co/x":                refused,
+		"https://hf.co.example/x":           refused,
+		"https://hf.co@other.example/x":     refused,
+		"//other.example/x":                 refused,
+		"file:///etc/passwd":                refused,
 	} {
 		to, err := h.redirectTarget(h.endpoint, &http.Response{Header: http.Header{"Location": {location}}})
 		require.Equal(t, want == refused, err != nil, location)
@@ -247,7 +254,11 @@ func TestHubRedirectTargets(t *testing.T) {
 
 func TestHubRedirects(t *testing.T) {
 	h := startHub(t, "org/name")
-	h.SetOptions(hubtest.Options{DownloadURL: "http://169.254.169.254"})
+	untrusted := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		t.Error("followed a redirect to another host")
+	}))
+	defer untrusted.Close()
+	h.SetOptions(hubtest.Options{DownloadURL: strings.Replace(untrusted.URL, "127.0.0.1", "localhost", 1)})
 	_, err := readWhole(t.Context(), open(t, "hf://org/name", ""), "weights")
 	require.ErrorIs(t, err, origin.ErrMisconfigured)
 	require.ErrorContains(t, err, "cdn=HOST")
@@ -320,6 +331,22 @@ func TestHubVersions(t *testing.T) {
 	h.Squash()
 	require.NoError(t, readElsewhere(unchanged))
 	require.ErrorIs(t, readElsewhere(replaced), origin.ErrChanged)
+}
+
+func TestHubURLOfACommitGivesAccessToNoOther(t *testing.T) {
+	ctx := t.Context()
+	h := startHub(t, "org/name")
+	commit := h.Commit("main", nil)
+	h.Commit("main", map[string][]byte{"config": []byte("later")})
+	later, err := open(t, "hf://org/name", "").Stat(ctx, "config")
+	require.NoError(t, err)
+
+	o := open(t, "hf://org/name@"+commit, "")
+	require.ErrorIs(t, o.ReadAt(ctx, later, make([]byte, later.Size), 0), origin.ErrChanged)
+	_, later.VersionID = layout.SplitVersion(later.Version)
+	_, err = o.StatVersion(ctx, later)
+	require.ErrorIs(t, err, origin.ErrChanged)
+	requireContent(t, o, "config", content)
 }
 
 func TestHubRejectsWrongDownloads(t *testing.T) {

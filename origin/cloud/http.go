@@ -1,6 +1,7 @@
 package cloud
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -122,8 +123,12 @@ type writeTransport struct{ transport *http.Transport }
 
 func (t writeTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	var mayBeSent atomic.Bool
+	var conn net.Conn
 	ctx := httptrace.WithClientTrace(req.Context(), &httptrace.ClientTrace{
-		GotConn:      func(httptrace.GotConnInfo) { mayBeSent.Store(true) },
+		GotConn: func(info httptrace.GotConnInfo) {
+			conn = info.Conn
+			mayBeSent.Store(true)
+		},
 		WroteRequest: func(info httptrace.WroteRequestInfo) { mayBeSent.Store(info.Err == nil) },
 	})
 	resp, err := t.transport.RoundTrip(withBatchedBody(req.WithContext(ctx)))
@@ -134,8 +139,29 @@ func (t writeTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
+	if resp.StatusCode >= http.StatusMultipleChoices {
+		resp.Body = takeRefusal(resp, conn)
+	}
 	resp.Body = progressBody{resp.Body, ctx}
 	return resp, nil
+}
+
+// takeRefusal closes the body of an error response to a write, and returns one that is in memory. A store
+// may refuse a request before it has received all of it. The libraries then close the request's body, which
+// ends the connection, so the error's code would be lost if it had not been read by then.
+func takeRefusal(resp *http.Response, conn net.Conn) io.ReadCloser {
+	defer resp.Body.Close()
+	// MinIO closes the connection after a failed condition, without announcing that. The next write on it
+	// would get no response, and have an unknown outcome. Reading the body would hand the connection to that
+	// write, and in S3's protocol the body adds nothing to the status. A response without a body has
+	// already given up its connection.
+	isS3 := resp.Header.Get("X-Amz-Request-Id") != ""
+	if isS3 && resp.StatusCode == http.StatusPreconditionFailed && resp.ContentLength != 0 {
+		_ = conn.Close()
+		return http.NoBody
+	}
+	body, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes)) // the status is enough
+	return io.NopCloser(bytes.NewReader(body))
 }
 
 type progressBody struct {
@@ -223,6 +249,11 @@ var (
 	errBadSignature   = fmt.Errorf("%w", origin.ErrDenied)
 	errNotImplemented = fmt.Errorf("%w", origin.ErrMisconfigured)
 	errRange          = fmt.Errorf("%w", origin.ErrChanged)
+
+	// Repeating a request cures these two, unless it completes an upload. See writableBucket.Complete.
+	errConcurrentWrite = origin.Answered(
+		fmt.Errorf("%w; check whether another program writes the key", origin.ErrUnavailable))
+	errDamaged = origin.Answered(explain(origin.ErrUnavailable, "the data was damaged on its way; check the network"))
 )
 
 // transportError converts an error that has no HTTP status. It drops a library's own message, because
@@ -284,10 +315,19 @@ func statusError(status int, code string) error {
 		return origin.ErrNoUpload
 	case status == http.StatusInsufficientStorage, strings.HasSuffix(code, "QuotaExceeded"):
 		return fmt.Errorf("%w: free some space in the service, or raise the bucket's quota", origin.ErrFull)
-	case code == "BadDigest", code == "XAmzContentChecksumMismatch", code == "IncompleteBody":
-		return origin.Answered(fmt.Errorf("%w: the data was damaged on its way; check the network", origin.ErrUnavailable))
-	case code == "ConditionalRequestConflict", code == "OperationAborted":
+	case code == "BadDigest", code == "XAmzContentChecksumMismatch":
+		return errDamaged
+	case code == "ConditionalRequestConflict":
+		return errConcurrentWrite
+	case code == "OperationAborted", status == http.StatusConflict && code == "":
 		return origin.Answered(fmt.Errorf("%w; check whether another program writes the key", origin.ErrUnavailable))
+	case code == "EntityTooLarge", code == "EntityTooSmall", status == http.StatusRequestEntityTooLarge:
+		return explain(origin.ErrMisconfigured, "the service does not accept an object or a part of this size; "+
+			"check its limits, and those of any proxy in front of it")
+	case code == "MetadataTooLarge", code == "RequestHeaderSectionTooLarge", code == "InvalidTag",
+		code == "InvalidEncryptionAlgorithmError":
+		return explain(origin.ErrMisconfigured, "the service does not accept the object's metadata, tags or "+
+			"encryption; write the object without them")
 	case code == "KeyTooLongError", code == "XMinioInvalidObjectName", code == "XMinioObjectExistsAsDirectory",
 		code == "ExistingObjectIsDirectory", code == "ExistingObjectIsFile":
 		return fmt.Errorf("%w: the service cannot hold an object with this name; use another", origin.ErrInvalidKey)
@@ -311,7 +351,7 @@ func statusError(status int, code string) error {
 	case status == http.StatusInternalServerError, code == "InternalError":
 		// Unlike the errors of gateways, this one comes from the server that handled the request.
 		return origin.Answered(fmt.Errorf("%w; check the service's status", origin.ErrInternal))
-	case status == http.StatusBadRequest && code == "RequestTimeout":
+	case status == http.StatusBadRequest && code == "RequestTimeout", code == "IncompleteBody":
 		return origin.Answered(fmt.Errorf("%w: the service did not receive all of the request; check the network",
 			origin.ErrUnavailable))
 	case status > http.StatusInternalServerError, status == http.StatusRequestTimeout, code == "RequestTimeout",

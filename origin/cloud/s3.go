@@ -91,10 +91,14 @@ func sizeOf(size *int64) int64 {
 }
 
 func (b *s3Bucket) head(ctx context.Context, key, versionID string) (origin.Object, string, error) {
+	client := b.client.Load()
 	in := &s3.HeadObjectInput{Bucket: &b.name, Key: &key, VersionId: optional(versionID)}
 	out, err := callS3(ctx, b, (*s3.Client).HeadObject, in)
 	if isRefusal(err) {
 		err = explainRefusal(ctx, b, key, versionID, err)
+		if b.client.Load() != client { // the cause was the region, which the driver has now found
+			out, err = callS3(ctx, b, (*s3.Client).HeadObject, in)
+		}
 	}
 	if err != nil {
 		return origin.Object{}, "", err
@@ -133,6 +137,15 @@ func (b *s3Bucket) get(ctx context.Context, r origin.Range) (download, error) {
 }
 
 func (b *s3Bucket) list(ctx context.Context, q origin.Query, token string, limit int) ([]origin.Object, string, error) {
+	if b.isDirectoryBucket() {
+		return b.listDirectory(ctx, q, token, limit)
+	}
+	return b.listPage(ctx, q, token, limit)
+}
+
+func (b *s3Bucket) listPage(
+	ctx context.Context, q origin.Query, token string, limit int,
+) ([]origin.Object, string, error) {
 	// XML cannot represent all keys, so ask for them to be URL-encoded.
 	in := &s3.ListObjectsV2Input{
 		Bucket:       &b.name,

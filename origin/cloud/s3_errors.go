@@ -55,7 +55,7 @@ func (b *s3Bucket) convertError(err error) error {
 		resp.message = e.ErrorMessage()
 	}
 	// The SDK makes up a code and a message for a response that has none.
-	if resp.code == "UnknownError" || resp.code == "NotFound" {
+	if resp.code == "UnknownError" || resp.code == "NotFound" || resp.code == "Conflict" {
 		resp.code = ""
 	}
 	if resp.message == "UnknownError" || resp.message == http.StatusText(resp.StatusCode) {
@@ -86,6 +86,11 @@ func (o s3Options) causeOf(resp errorResponse) error {
 	code := resp.code
 	if usual, ok := s3RefusalStatuses[code]; ok && status == http.StatusInternalServerError {
 		status = usual
+	}
+	// The connection can end before the body of an early response. Of the conflicts that kvd's requests can
+	// meet, only this one is common, and it is safe to assume.
+	if status == http.StatusConflict && code == "" {
+		code = "ConditionalRequestConflict"
 	}
 	fromService := resp.Header.Get("X-Amz-Request-Id") != ""
 	if status == http.StatusNotFound && code == "" && !fromService {

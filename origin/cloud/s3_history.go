@@ -17,6 +17,9 @@ import (
 const versionPageSize = 100
 
 func (b *s3Bucket) keepsVersions(ctx context.Context) (bool, error) {
+	if b.isDirectoryBucket() {
+		return false, nil
+	}
 	out, err := callS3(ctx, b, (*s3.Client).GetBucketVersioning, &s3.GetBucketVersioningInput{Bucket: &b.name})
 	if errors.Is(err, errNotImplemented) {
 		return false, nil
@@ -29,6 +32,9 @@ func (b *s3Bucket) keepsVersions(ctx context.Context) (bool, error) {
 
 // findVersion searches the key's versions for its ETag, since ordinary listings have no version IDs.
 func (b *s3Bucket) findVersion(ctx context.Context, obj origin.Object) (string, error) {
+	if b.isDirectoryBucket() {
+		return "", origin.ErrChanged
+	}
 	in := &s3.ListObjectVersionsInput{
 		Bucket:       &b.name,
 		Prefix:       &obj.Key,

@@ -6,12 +6,17 @@ import (
 	"encoding/xml"
 	"errors"
 	"io"
+	"io/fs"
 	"net/http"
+	"os"
 	"regexp"
+	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
+	"github.com/aws/aws-sdk-go-v2/feature/ec2/imds"
 	"github.com/aws/aws-sdk-go-v2/service/s3"
+	"github.com/aws/smithy-go"
 )
 
 // The buckets of a store can be in different regions. The SDK for Go does not follow S3's redirects
@@ -21,6 +26,32 @@ import (
 const regionHeader = "X-Amz-Bucket-Region"
 
 var validRegion = regexp.MustCompile(`^[A-Za-z0-9-]{1,63}$`)
+
+// instanceRegionTimeout is as in the AWS CLI. A container on EC2 may be cut off from the metadata service.
+const instanceRegionTimeout = time.Second
+
+// instanceRegion returns the region of the EC2 instance, or "". Like the AWS CLI, the driver uses it if no
+// region is configured. Redirects are no substitute: they do not lead to a directory bucket, or from the
+// commercial regions to others, such as GovCloud.
+func instanceRegion(metadata *imds.Client) string {
+	ctx, cancel := context.WithTimeout(context.Background(), instanceRegionTimeout)
+	defer cancel()
+	out, err := metadata.GetRegion(ctx, nil)
+	if err != nil || !validRegion.MatchString(out.Region) {
+		return ""
+	}
+	return out.Region
+}
+
+// isEC2 reports whether the firmware or the hypervisor identifies this host as an EC2 instance. Other hosts
+// would wait for a metadata service that does not exist.
+func isEC2() bool { return describesEC2(os.DirFS("/sys")) }
+
+func describesEC2(sys fs.FS) bool {
+	vendor, _ := fs.ReadFile(sys, "devices/virtual/dmi/id/sys_vendor") // a missing file means no
+	xenID, _ := fs.ReadFile(sys, "hypervisor/uuid")
+	return bytes.HasPrefix(vendor, []byte("Amazon EC2")) || bytes.HasPrefix(xenID, []byte("ec2"))
+}
 
 // do runs a request and converts its error. If the bucket turns out to be in another region, do
 // switches to it.
@@ -57,9 +88,9 @@ func (b *s3Bucket) redirectedRegion(ctx context.Context, client *s3.Client, err 
 	isRedirect := status == http.StatusMovedPermanently || status == http.StatusFound ||
 		status == http.StatusTemporaryRedirect
 	switch {
-	case status == http.StatusBadRequest, isRedirect && region != "":
+	case region != "" && (isRedirect || status == http.StatusBadRequest):
 		return region
-	case !isRedirect:
+	case !isRedirect && !isInOptInRegion(err):
 		return ""
 	}
 	out, err := client.HeadBucket(ctx, &s3.HeadBucketInput{Bucket: &b.name})
@@ -68,6 +99,13 @@ func (b *s3Bucket) redirectedRegion(ctx context.Context, client *s3.Client, err 
 	}
 	_, region = statusAndRegion(err) // even a denial names it
 	return region
+}
+
+// isInOptInRegion reports whether an error means that the bucket is in a region to which an account must
+// opt in, such as af-south-1. S3 does not redirect to those.
+func isInOptInRegion(err error) bool {
+	e, ok := errors.AsType[smithy.APIError](err)
+	return ok && e.ErrorCode() == "IllegalLocationConstraintException"
 }
 
 func statusAndRegion(err error) (status int, region string) {

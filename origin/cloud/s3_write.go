@@ -79,7 +79,7 @@ func (b *s3Bucket) delete(ctx context.Context, w origin.Write) error {
 }
 
 func (b *s3Bucket) createUpload(ctx context.Context, w origin.Write, _ string) (string, error) {
-	upload := s3Upload{checksummed: b.checksums && !w.CopiesParts}
+	upload := s3Upload{checksummed: b.checksums && (!w.CopiesParts || b.isDirectoryBucket())}
 	var algorithm types.ChecksumAlgorithm
 	if upload.checksummed {
 		algorithm = types.ChecksumAlgorithmCrc32
@@ -109,7 +109,8 @@ func (b *s3Bucket) putPart(ctx context.Context, u origin.Upload, p origin.Part, 
 		return "", err
 	}
 	var contentMD5 *string
-	if b.checksums && !upload.checksummed { // an upload with copied parts takes no other checksum
+	// An upload with copied parts takes no other checksum than MD5, which a directory bucket rejects.
+	if b.checksums && !upload.checksummed && !b.isDirectoryBucket() {
 		hash := md5.New()
 		if _, err := io.Copy(hash, data.Open()); err != nil {
 			return "", err
@@ -217,5 +218,5 @@ func (b *s3Bucket) wasAborted(ctx context.Context, w origin.Write, upload s3Uplo
 func (b *s3Bucket) abort(ctx context.Context, u origin.Upload) error {
 	in := s3.AbortMultipartUploadInput{Bucket: &b.name, Key: &u.Key, UploadId: new(decodeS3Upload(u).id)}
 	_, err := callS3(ctx, b, (*s3.Client).AbortMultipartUpload, &in)
-	return err
+	return needs("s3:AbortMultipartUpload", err)
 }

@@ -6,7 +6,8 @@ import (
 	"os"
 	"path"
 	"strconv"
-	"strings"
+
+	"github.com/kvd-io/kvd/internal/base/parse"
 )
 
 // FromEnv returns a Provider that selects devices and addresses according to these environment
@@ -38,15 +39,15 @@ func FromEnv() (Provider, error) {
 }
 
 // envList parses a comma-separated environment variable. The want parameter describes valid items.
-func envList[T any](name, want string, parse func(string) (T, error)) ([]T, error) {
+func envList[T any](name, want string, parseItem func(string) (T, error)) ([]T, error) {
 	value := os.Getenv(name)
+	items, err := parse.Words(value)
+	if err != nil {
+		return nil, fmt.Errorf("%s is %s: %w", name, parse.Quote(value), err)
+	}
 	var list []T
-	for item := range strings.SplitSeq(value, ",") {
-		item = strings.TrimSpace(item)
-		if item == "" {
-			continue
-		}
-		parsed, err := parse(item)
+	for _, item := range items {
+		parsed, err := parseItem(item)
 		if err != nil {
 			return nil, fmt.Errorf("%s is %q: expected %s, separated by commas", name, value, want)
 		}

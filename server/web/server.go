@@ -41,7 +41,7 @@ type Node interface {
 	CheckReady(context.Context) error
 	Authenticate(*http.Request) (operator bool, visible []*kvdv1.NamespaceInfo, err error)
 	Connect(addr string) (grpc.ClientConnInterface, error)
-	MetricsHandler() http.Handler
+	ServeMetrics(w http.ResponseWriter, r *http.Request, visible []*kvdv1.NamespaceInfo)
 }
 
 // Config configures a Server.
@@ -95,10 +95,20 @@ func (s *Server) routes(cfg Config) http.Handler {
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "ok") })
 	mux.HandleFunc("GET /readyz", s.withNode(serveReady))
 	mux.HandleFunc("GET /metrics", s.withNode(func(w http.ResponseWriter, r *http.Request, n Node) {
-		n.MetricsHandler().ServeHTTP(w, r)
+		n.ServeMetrics(w, r, visibleTo(r, n, cfg.Hosts))
 	}))
 	mux.Handle("GET /", checkHost(cfg.Hosts, s.privateRoutes(cfg.Pprof)))
 	return mux
+}
+
+// visibleTo returns the namespaces whose URLs the sender of a request for the metrics may learn. A request that
+// the status page would refuse still gets the metrics, so that the expiry of a token does not end the monitoring.
+func visibleTo(r *http.Request, n Node, hosts *hostcheck.Policy) []*kvdv1.NamespaceInfo {
+	if hosts != nil && hosts.Check(r.Context(), r.Host, r.Header.Get("Origin")) != nil {
+		return nil
+	}
+	_, visible, _ := n.Authenticate(r) // there are none after an error
+	return visible
 }
 
 func checkHost(hosts *hostcheck.Policy, next http.Handler) http.Handler {

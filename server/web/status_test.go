@@ -21,8 +21,9 @@ import (
 // testWeb is an HTTP server on the virtual network.
 type testWeb struct {
 	*web.Server
-	t    *testing.T
-	addr string
+	t     *testing.T
+	addr  string
+	token string // sent with each request, if set
 }
 
 func startWeb(t *testing.T, pprof bool) testWeb {
@@ -31,7 +32,7 @@ func startWeb(t *testing.T, pprof bool) testWeb {
 	require.NoError(t, err)
 	s := web.Serve(l, web.Config{Pprof: pprof, Logger: servertest.Logger(t)})
 	t.Cleanup(func() { _ = s.Close() })
-	return testWeb{s, t, addr}
+	return testWeb{Server: s, t: t, addr: addr}
 }
 
 // get requests the path, checks that the response has the given status code and returns the body.
@@ -41,7 +42,12 @@ func (w testWeb) get(path string, code int) []byte {
 		DisableKeepAlives: true,
 		DialContext:       func(ctx context.Context, _, addr string) (net.Conn, error) { return servertest.Dial(ctx, addr) },
 	}}
-	resp, err := browser.Get("http://" + w.addr + path)
+	req, err := http.NewRequest(http.MethodGet, "http://"+w.addr+path, nil)
+	require.NoError(w.t, err)
+	if w.token != "" {
+		req.Header.Set("Authorization", "Bearer "+w.token)
+	}
+	resp, err := browser.Do(req)
 	require.NoError(w.t, err)
 	defer func() { _ = resp.Body.Close() }()
 	body, err := io.ReadAll(resp.Body)

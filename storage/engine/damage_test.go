@@ -210,7 +210,7 @@ func TestFormat(t *testing.T) {
 		{text: "kvd-engine 7\nkvd-engine 3\n", is: ErrCorrupt, contains: "data/FORMAT"},
 		{text: "", is: ErrCorrupt, contains: "data/FORMAT"},
 		{text: "kvd-engine 3\n", is: ErrFormat, contains: "format 3"},
-		{text: formatText[:len(formatText)/2], is: nil, contains: ""},
+		{text: "kvd-engine 15\n", is: nil, contains: ""},
 	} {
 		write(c.text)
 		e, err := Open(testConfig(mem))

@@ -14,6 +14,7 @@
 //     installation with LogBatch.Reset.
 //  4. After Config.OnFatal, close and reopen the engine. Synced writes are preserved.
 //  5. Call Engine.Collect periodically, or the value log never shrinks.
+//  6. At startup, migrate the stored data if Engine.Format is not the newest.
 //
 // DESIGN.md describes the key layout and crash recovery.
 //

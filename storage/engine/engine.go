@@ -162,6 +162,7 @@ type Engine struct {
 	appender *vlog.Writer // writes large entries and values to the value log
 	gc       collector
 
+	format atomic.Uint32 // see Format
 	closed atomic.Bool
 	failed atomic.Pointer[failure]
 
@@ -193,9 +194,11 @@ func Open(cfg Config) (_ *Engine, err error) {
 	e := &Engine{cfg: cfg.withDefaults()}
 	e.mu.logs = make(map[uint64]*logGroup)
 	e.mu.groups = make(map[uint64]*groupState)
-	if err := prepareDir(e.cfg.FS, e.cfg.Dir); err != nil && !(e.cfg.Salvage && errors.Is(err, ErrCorrupt)) {
+	format, err := prepareDir(e.cfg.FS, e.cfg.Dir)
+	if err != nil && !(e.cfg.Salvage && errors.Is(err, ErrCorrupt)) {
 		return nil, err
 	}
+	e.format.Store(format)
 	if e.marks, err = openSyncMarks(e.cfg.FS, e.cfg.Dir); err != nil {
 		return nil, err
 	}

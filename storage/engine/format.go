@@ -31,9 +31,28 @@ const (
 	storeFormat = pebble.FormatValueSeparation
 )
 
-// formatText is the content of the format file. The version appears twice, so that a flipped bit is
-// detected instead of being read as another version.
-var formatText = strings.Repeat(fmt.Sprintf("kvd-engine %d\n", compat.DataDir.Max), 2)
+// formatText returns the content of the format file. The version appears twice, so that a flipped bit
+// is detected instead of being read as another version.
+func formatText(version uint32) string {
+	return strings.Repeat(fmt.Sprintf("kvd-engine %d\n", version), 2)
+}
+
+// Format returns the version of compat.DataDir that the stored data has. The engine's own records are
+// the same in all supported versions, so it is up to the caller to migrate what it has stored. Format
+// returns zero if Config.Salvage has ignored a damaged format file.
+func (e *Engine) Format() uint32 { return e.format.Load() }
+
+// SetFormat makes the applied state durable, and then records that the data has the given version.
+func (e *Engine) SetFormat(version uint32) error {
+	if err := e.Flush(); err != nil {
+		return err
+	}
+	if err := writeFormat(e.cfg.FS, e.cfg.Dir, version); err != nil {
+		return err
+	}
+	e.format.Store(version)
+	return nil
+}
 
 // checkStoreFormat rejects a Pebble database with a newer format, which Pebble would report as
 // corrupt.
@@ -50,65 +69,65 @@ func checkStoreFormat(f vfs.FS, dir string) error {
 	return nil
 }
 
-// prepareDir initializes the directory or checks its format. The format file is written before the
-// databases are created, so a directory that has databases but no format file is rejected.
-func prepareDir(f vfs.FS, dir string) error {
+// prepareDir initializes the directory or checks its format, which it returns. The format file is
+// written before the databases are created, so a directory that has databases but no format file is
+// rejected.
+func prepareDir(f vfs.FS, dir string) (version uint32, err error) {
 	if err := makeDir(f, dir); err != nil {
-		return err
+		return 0, err
 	}
-	if _, err := f.Stat(f.PathJoin(dir, formatFile)); errors.Is(err, fs.ErrNotExist) {
-		if _, err := f.Stat(f.PathJoin(dir, syncMarkFile)); err == nil { // the directory is kvd's
-			return corrupt(f.PathJoin(dir, formatFile), errors.New("the file is missing"))
+	if version, err := readFormat(f, dir); version != 0 || err != nil {
+		return version, err
+	}
+	if _, err := f.Stat(f.PathJoin(dir, syncMarkFile)); err == nil { // the directory is kvd's
+		return 0, corrupt(f.PathJoin(dir, formatFile), errors.New("the file is missing"))
+	}
+	for _, sub := range []string{logDir, stateDir} {
+		if _, err := f.Stat(f.PathJoin(dir, sub)); err == nil {
+			return 0, fmt.Errorf("%w %s contains %s/ but no %s file; restore the file from a backup or use an empty directory",
+				ErrFormat, dir, sub, formatFile)
 		}
-		for _, sub := range []string{logDir, stateDir} {
-			if _, err := f.Stat(f.PathJoin(dir, sub)); err == nil {
-				return fmt.Errorf("%w %s contains %s/ but no %s file; restore the file from a backup or use an empty directory",
-					ErrFormat, dir, sub, formatFile)
-			}
-		}
-		return writeFormat(f, dir)
 	}
-	if err := CheckFormat(f, dir); err != nil {
-		return err
-	}
-	// Data in an older format is valid as it is. Upgrading only rewrites the format file, so that
-	// older versions refuse to open the directory.
-	if b, err := fsutil.ReadFile(f, f.PathJoin(dir, formatFile)); err == nil && string(b) == formatText {
-		return nil
-	}
-	return writeFormat(f, dir)
+	return compat.DataDir.Max, writeFormat(f, dir, compat.DataDir.Max)
 }
 
 // CheckFormat checks the directory's format without modifying it. It returns ErrFormat for an
 // unsupported format and ErrCorrupt for a damaged format file. An uninitialized directory is valid.
 func CheckFormat(f vfs.FS, dir string) error {
+	_, err := readFormat(f, dir)
+	return err
+}
+
+// readFormat is like CheckFormat, but also returns the version, which is zero if there is no format file.
+func readFormat(f vfs.FS, dir string) (version uint32, err error) {
 	path := f.PathJoin(dir, formatFile)
 	file, err := f.Open(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil
+		return 0, nil
 	case err != nil:
-		return pathError(path, err)
+		return 0, pathError(path, err)
 	}
 	b, err := io.ReadAll(io.LimitReader(file, 64))
 	if err = errors.Join(err, file.Close()); err != nil {
-		return pathError(path, err)
+		return 0, pathError(path, err)
 	}
-	var version uint32
 	first, rest, complete := strings.Cut(string(b), "\n")
 	n, _ := fmt.Sscanf(string(b), "kvd-engine %d\n", &version)
 	if n != 1 || !complete || (rest != "" && rest != first+"\n") {
-		return fmt.Errorf("%w: %s holds %q, want %q", ErrCorrupt, path, b, formatText)
+		return 0, fmt.Errorf("%w: %s holds %q, want %q", ErrCorrupt, path, b, formatText(compat.DataDir.Max))
 	}
 	if err := compat.DataDir.Check(dir, version); err != nil {
-		return fmt.Errorf("%w: %w", ErrFormat, err)
+		return 0, fmt.Errorf("%w: %w", ErrFormat, err)
 	}
-	return errors.Join(checkStoreFormat(f, f.PathJoin(dir, logDir)), checkStoreFormat(f, f.PathJoin(dir, stateDir)))
+	logErr := checkStoreFormat(f, f.PathJoin(dir, logDir))
+	stateErr := checkStoreFormat(f, f.PathJoin(dir, stateDir))
+	return version, errors.Join(logErr, stateErr)
 }
 
-func writeFormat(f vfs.FS, dir string) error {
+func writeFormat(f vfs.FS, dir string, version uint32) error {
 	path := f.PathJoin(dir, formatFile)
-	return pathError(path, fsutil.WriteFile(f, path, []byte(formatText)))
+	return pathError(path, fsutil.WriteFile(f, path, []byte(formatText(version))))
 }
 
 // makeDir creates dir and any missing parents, syncing each parent. Otherwise a crash could lose

@@ -39,6 +39,7 @@ type pendingLog struct {
 
 	unchanged uint64        // the batch overwrites only entries after this index
 	payloads  entryPayloads // value log locations of the added entries
+	replaced  []uint64      // the indexes of the entries that were passed to Replace
 }
 
 // NewLogBatch starts a batch. The caller must call Commit or Discard.
@@ -110,6 +111,22 @@ func (b *LogBatch) Append(group uint64, entries []*raftpb.Entry) error {
 	return nil
 }
 
+// Replace overwrites the stored entry that has the index of e, and keeps all other entries. Raft
+// assumes that an entry never changes, so Replace is only for migrating a log that Raft has not opened.
+// The batch must not change the group's log in any other way.
+func (b *LogBatch) Replace(group uint64, e *raftpb.Entry) error {
+	p, err := b.start(group)
+	if err != nil {
+		return err
+	}
+	if index := e.GetIndex(); index <= p.Truncated || index > p.Last {
+		return fmt.Errorf("engine: group %d: cannot replace entry %d of log (%d, %d]", group, index, p.Truncated, p.Last)
+	}
+	p.reset = true
+	p.replaced = append(p.replaced, e.GetIndex())
+	return b.putInline(group, e)
+}
+
 func (p *pendingLog) overwriteAfter(index uint64, dropped *vlog.Refs) {
 	p.unchanged = min(p.unchanged, index)
 	p.payloads = p.payloads.keep(0, index, dropped)
@@ -129,12 +146,16 @@ func (b *LogBatch) putPayload(p *pendingLog, e *raftpb.Entry) error {
 	return asBatch(b.b).Set(b.scratch, pointerRecord(b.scratch, header[:], ptr), nil)
 }
 
-// put adds e to the batch. A small entry is encoded directly into Pebble's buffer.
+// put adds e to the batch.
 func (b *LogBatch) put(p *pendingLog, e *raftpb.Entry) error {
 	if len(e.GetData()) >= b.e.cfg.MinPayloadBytes && e.GetType() == raftpb.EntryNormal {
 		return b.putPayload(p, e)
 	}
-	group := p.g.id
+	return b.putInline(p.g.id, e)
+}
+
+// putInline encodes e directly into Pebble's buffer.
+func (b *LogBatch) putInline(group uint64, e *raftpb.Entry) error {
 	size := proto.Size(e)
 	op := asBatch(b.b).SetDeferred(entryKeyLen, sumLen+size)
 	appendEntryKey(op.Key[:0], group, e.GetIndex())
@@ -309,6 +330,9 @@ func (p *pendingLog) end(committed bool, dropped *vlog.Refs) {
 	p.g.mu.version++
 	kept := p.g.mu.payloads.keep(p.Truncated, p.unchanged, dropped)
 	p.g.mu.payloads = append(kept, p.payloads.keep(p.Truncated, p.Last, dropped)...)
+	for _, index := range p.replaced {
+		p.g.mu.payloads = p.g.mu.payloads.without(index, dropped)
+	}
 	t := &p.g.mu.tail
 	if p.reset {
 		t.clear()

@@ -175,6 +175,17 @@ func (ps entryPayloads) keep(after, through uint64, dropped *vlog.Refs) entryPay
 	return ps
 }
 
+// without returns the elements other than the one with the given log index, if there is one. It adds
+// that element's value log reference to *dropped.
+func (ps entryPayloads) without(index uint64, dropped *vlog.Refs) entryPayloads {
+	i, found := ps.search(index)
+	if !found {
+		return ps
+	}
+	dropped.Add(ps[i].ptr)
+	return slices.Delete(ps, i, i+1)
+}
+
 // groupRefs returns the value log references held by a group's state, which is about to be deleted.
 // The caller must hold the group's write lock. Damaged state must remain replaceable, so unreadable
 // pointers are omitted; their space is reclaimed after a restart.

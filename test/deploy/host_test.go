@@ -33,8 +33,11 @@ func TestPackageUnderSystemd(t *testing.T) {
 	require.Equal(t, "infinity", sh("systemctl show -P LimitMEMLOCK kvd"))
 	sh("bash -n /usr/share/bash-completion/completions/kvctl")
 
+	sh("echo AWS_REGION=us-east-1 >/etc/kvd/environment; ! setpriv --reuid=trainer --regid=1000 --clear-groups " +
+		"cat /etc/kvd/environment")
+
 	// systemctl returns only once kvd has reported that it is ready.
-	sh(`echo "shm-uids: [1000]" >>/etc/kvd/kvd.yaml; systemctl enable --now kvd`)
+	sh(`printf 'insecure: true\nshm-uids: [1000]\n' >>/etc/kvd/kvd.yaml; systemctl enable --now kvd`)
 	const kvctl = "kvctl --endpoints 127.0.0.1:7400 "
 	sh(kvctl + "put greeting hello")
 	sh("systemctl kill --kill-whom=main --signal=KILL kvd")

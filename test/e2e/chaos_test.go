@@ -37,7 +37,7 @@ func TestProductionBuildHasNoChaos(t *testing.T) {
 		}
 	}
 	// The node cannot listen on this reserved address, so it exits after parsing its settings.
-	args := []string{"start", "--data-dir", filepath.Join(tempDir(t), "data"), "--listen", "192.0.2.1:7400"}
+	args := []string{"start", "--data-dir", filepath.Join(tempDir(t), "data"), "--listen", "192.0.2.1:7400", "--insecure"}
 	command{bin: kvdBin, args: append(args, "--chaos-socket", "x")}.run(t).startFailed(t, 2,
 		"unknown flag: --chaos-socket")
 	r := command{bin: kvdBin, args: args, env: []string{"KVD_CHAOS_BREAK=no-confirmation", "KVD_CHAOS_SOCKET=x"}}.run(t)

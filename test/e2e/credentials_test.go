@@ -50,9 +50,10 @@ func (c *cluster) config(token string) core.Config {
 	return cfg
 }
 
-// env returns the environment variables with which a program connects as the operator.
+// env returns the environment variables with which a program connects as the operator. Its writes
+// to a namespace return before their uploads, so that tests can leave changes in the cluster.
 func (c *cluster) env() []string {
-	env := []string{"KVD_ENDPOINTS=" + strings.Join(c.Endpoints(), ",")}
+	env := []string{"KVD_ENDPOINTS=" + strings.Join(c.Endpoints(), ","), "KVD_WAIT_FOR_UPLOADS=0"}
 	if c.creds != nil {
 		env = append(env, c.creds.Env(c.creds.RootToken)...)
 	}

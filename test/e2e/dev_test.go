@@ -127,6 +127,7 @@ func TestDevAnnouncesDeletion(t *testing.T) {
 func startDevWithBacklog(t *testing.T, origin *s3test.Server, faults s3test.Faults) *devProcess {
 	t.Helper()
 	t.Setenv("TMPDIR", tempDir(t))
+	t.Setenv("KVD_WAIT_FOR_UPLOADS", "0") // The put has to leave its upload to the cluster.
 	dev := startDev(t, "--temporary", "--store="+origin.BucketURL("bucket"))
 	endpoints := "--endpoints=" + regexp.MustCompile(`KVD_ENDPOINTS=(.*)`).FindStringSubmatch(dev.hints)[1]
 	create := kvctl(t, nil, endpoints, "namespace", "create", "runs", "--origin=s3://bucket", "--writable")
@@ -168,6 +169,7 @@ func TestTemporaryDevKeepsWhatTheOriginLacks(t *testing.T) {
 }
 
 func TestRestartedClusterKeepsALaterDirectWrite(t *testing.T) {
+	t.Setenv("KVD_WAIT_FOR_UPLOADS", "0") // A put has to leave its upload to the cluster.
 	t.Setenv("KVD_CACHE_DIR", tempDir(t))
 	origin := s3test.Start(map[string]s3test.Bucket{"bucket": &s3test.Memory{}})
 	defer origin.Close()

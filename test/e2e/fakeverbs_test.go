@@ -4,6 +4,7 @@ package e2e
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
@@ -114,6 +115,34 @@ func TestVerbsBetweenProcesses(t *testing.T) {
 
 	require.NoError(t, c.Node(1).Kill())
 	r.awaitEpochOver(t, "verbs")
+}
+
+// RDMA is not encrypted, so a node with TLS leaves its card alone until a flag asks for it.
+func TestNodeWithTLSUsesRDMAOnlyIfAsked(t *testing.T) {
+	t.Parallel()
+	const flag = "--transports shm,verbs,tcp"
+	fabric := fakeverbs.New(t)
+	nodeHost := fabric.AddHost(fakeverbs.Rails(1)...)
+	c := newCachedDir(t, devcluster.Config{Nodes: 1, Env: nodeHost.Env()})
+	get := command{
+		bin:  kvctlBin,
+		args: kvctlArgs([]string{"-n", "data", "get", "-v", string(c.keys[1]), "--transport", "verbs"}),
+		env:  slices.Concat(c.env(), fabric.AddHost(fakeverbs.Rails(1)...).Env()),
+	}
+	require.NotContains(t, get.run(t).stderr, "via verbs")
+	require.Contains(t, c.logOf(t, 1), flag)
+	report, _ := c.health(t)
+	namesFlag := func(r health.Reason) bool { return r.Code == health.RDMAUnused && strings.Contains(r.Text, flag) }
+	require.True(t, slices.ContainsFunc(report.Reasons, namesFlag), "%+v", report.Reasons)
+
+	require.NoError(t, c.Node(1).Kill())
+	require.NoError(t, c.Node(1).Start(strings.Fields(flag)...))
+	await(t, "a get takes verbs", func() error {
+		if r := get.run(t); !strings.Contains(r.stderr, "via verbs") {
+			return errors.New(r.text())
+		}
+		return nil
+	})
 }
 
 // If a node's card refuses strictly ordered memory, health and doctor say so before any client has

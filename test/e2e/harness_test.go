@@ -102,6 +102,12 @@ func newClusterWith(t testing.TB, dir string, creds *testcreds.Set, cfg devclust
 	t.Helper()
 	c, err := startCluster(dir, creds, cfg)
 	require.NoError(t, err)
+	c.checkAtEnd(t)
+	return c
+}
+
+// checkAtEnd kills the nodes and inspects their logs when the test ends.
+func (c *cluster) checkAtEnd(t testing.TB) {
 	t.Cleanup(func() {
 		if err := c.Kill(); err != nil {
 			t.Error(err)
@@ -113,10 +119,23 @@ func newClusterWith(t testing.TB, dir string, creds *testcreds.Set, cfg devclust
 			c.printLogs(t)
 		}
 	})
-	return c
 }
 
 func startCluster(dir string, creds *testcreds.Set, cfg devcluster.Config) (*cluster, error) {
+	c, err := startNodes(dir, creds, cfg)
+	if err != nil || creds == nil {
+		return c, err
+	}
+	ctx, cancel := withTimeout(startTimeout)
+	defer cancel()
+	if c.jobToken, err = c.createJobToken(ctx); err != nil {
+		return nil, errors.Join(err, c.Kill())
+	}
+	return c, nil
+}
+
+// startNodes is like startCluster, but creates no job token, so it works for nodes of any protocol.
+func startNodes(dir string, creds *testcreds.Set, cfg devcluster.Config) (*cluster, error) {
 	cfg.Binary, cfg.Dir = cmp.Or(cfg.Binary, kvdBin), dir
 	if cfg.Shards == 0 {
 		cfg.Shards = 4
@@ -140,13 +159,7 @@ func startCluster(dir string, creds *testcreds.Set, cfg devcluster.Config) (*clu
 	if err != nil {
 		return nil, err
 	}
-	c := &cluster{Cluster: nodes, dir: dir, creds: creds}
-	if creds != nil {
-		if c.jobToken, err = c.createJobToken(ctx); err != nil {
-			return nil, errors.Join(err, c.Kill())
-		}
-	}
-	return c, nil
+	return &cluster{Cluster: nodes, dir: dir, creds: creds}, nil
 }
 
 // sharedNodes returns the cluster that tests share. Callers may add keys under their own prefix but

@@ -28,7 +28,7 @@ func TestRDMABadInput(t *testing.T) {
 	start := func(args ...string) result {
 		dir := tempDir(t)
 		return command{bin: kvdBin, limit: waitTimeout, args: append([]string{
-			"start", "--data-dir", filepath.Join(dir, "data"), "--listen", host + ":0",
+			"start", "--data-dir", filepath.Join(dir, "data"), "--listen", host + ":0", "--insecure",
 			"--shards", "1", "--replication", "1", "--arena-size", "64MiB", "--max-region-size", "4MiB",
 			"--min-free-disk", "16MiB",
 			"--transports", "verbs,tcp", "--require-rdma",

@@ -91,11 +91,16 @@ func TestPortInUseNamesFlag(t *testing.T) {
 	}
 }
 
-// A node that has a store and no authentication serves only its own user, unless it has --insecure.
-func TestNodeDoesNotLendCredentials(t *testing.T) {
-	store := "--store=file://" + tempDir(t)
+// A node without authentication serves only its own user, unless it has --insecure.
+func TestNodeWithoutCredentialsIsPrivate(t *testing.T) {
+	t.Run("with a store", func(t *testing.T) { testPrivateNode(t, "--store=file://"+tempDir(t)) })
+	t.Run("without a store", func(t *testing.T) { testPrivateNode(t) })
+}
+
+func testPrivateNode(t *testing.T, flags ...string) {
 	for _, flag := range []string{"--listen", "--tcp-listen", "--gossip-listen", "--http-listen"} {
-		args := []string{"start", "--data-dir", tempDir(t), store, "--listen=127.0.0.1:0", flag + "=:0"}
+		args := []string{"start", "--data-dir", tempDir(t), "--listen=127.0.0.1:0", flag + "=:0"}
+		args = append(args, flags...)
 		command{bin: kvdBin, args: args}.run(t).startFailed(t, 2, flag+" :0", "--credentials", "--insecure")
 	}
 	stranger := unprivilegedUser()
@@ -103,16 +108,16 @@ func TestNodeDoesNotLendCredentials(t *testing.T) {
 		t.Skip("acting as another user needs root")
 	}
 	visit := func(args ...string) (call result, pageStatus int) {
-		node := newOpenCluster(t, devcluster.Config{Nodes: 1, Args: args}).Node(1)
+		node := newOpenCluster(t, devcluster.Config{Nodes: 1, Args: append(args, flags...)}).Node(1)
 		call = command{bin: kvctlBin, args: []string{"--endpoints", node.Address, "put", "k", "v"}, user: stranger}.run(t)
 		return call, fetchAs(t, stranger.Uid, node.StatusPage())
 	}
-	call, pageStatus := visit(store)
+	call, pageStatus := visit()
 	require.Equal(t, 6, call.code, call.text())
 	require.Contains(t, call.text(), "belongs to another user")
 	require.Equal(t, http.StatusForbidden, pageStatus)
 
-	call, pageStatus = visit(store, "--insecure")
+	call, pageStatus = visit("--insecure")
 	require.Zero(t, call.code, call.text())
 	require.Equal(t, http.StatusOK, pageStatus)
 }

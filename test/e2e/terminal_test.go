@@ -151,7 +151,7 @@ func TestCommandsFitATerminal(t *testing.T) {
 		s.run("kvctl " + line)
 	}
 	operator.origin.SetFaults(s3test.Faults{ReadOnly: true})
-	s.run("kvctl -n " + runs + " put step-2000/model.pt weights")
+	s.run("KVD_WAIT_FOR_UPLOADS=0 kvctl -n " + runs + " put step-2000/model.pt weights")
 	operator.startNode(t, "kvctl -n imagenet-21k-winter-2021 wait never")
 	s.await("kvctl status", `(?s)CLIENT.*unreachable.*blocked`)
 	s.run("kvctl namespace ls")

@@ -29,7 +29,7 @@ func TestBytesByTransport(t *testing.T) {
 	t.Parallel()
 	const size = 3 << 20
 	host := fakeverbs.New(t).AddHost(fakeverbs.Rails(1)...)
-	c := newCluster(t, devcluster.Config{Nodes: 1, Env: host.Env()})
+	c := newCluster(t, devcluster.Config{Nodes: 1, Env: host.Env(), Args: []string{"--transports=shm,verbs,tcp"}})
 	file := filepath.Join(tempDir(t), "value")
 	require.NoError(t, os.WriteFile(file, make([]byte, size), 0o600))
 	put := c.kvctl(t, "put", "large", "--file", file)

@@ -179,15 +179,15 @@ func testRollingUpgrade(t *testing.T, old, next release, packages string) {
 			c.setLeader(t, 3)
 			c.forceSnapshot(t, 2)
 			l.resume()
+
+			// Until the last server is upgraded, a node can be rolled back and upgraded again.
+			change(2, old.kvd)
+			c.setLeader(t, 2)
+			awaitProgress()
+			change(2, next.kvd)
 		}
 	}
 	useTools("after", 3)
-
-	// A node can be rolled back and upgraded again.
-	change(2, old.kvd)
-	c.setLeader(t, 2)
-	awaitProgress()
-	change(2, next.kvd)
 
 	ctx, cancel := withTimeout(waitTimeout)
 	defer cancel()

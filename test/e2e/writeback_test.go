@@ -34,7 +34,7 @@ func TestKvctlWriteBack(t *testing.T) {
 
 	try("namespace", "create", "runs", "--writable").failed(t, 2, "--origin")
 	require.Contains(t, run("namespace", "create", "runs", "--origin=s3://bucket/runs", "--writable"), "writable")
-	require.Contains(t, run("flush"), "up to date")
+	try("flush").failed(t, 3, "no record of a write")
 
 	origin.SetFaults(s3test.Faults{ReadOnly: true})
 	run("put", "a", "one")
@@ -55,6 +55,7 @@ func TestKvctlWriteBack(t *testing.T) {
 	try("flush", "--timeout=3s").failed(t, 5, "timed out", "2 changes")
 	origin.SetFaults(s3test.Faults{})
 	run("flush")
+	require.Contains(t, run("flush"), "up to date")
 	require.Equal(t, "one two", stored("a")+" "+stored("b"))
 	require.Contains(t, run("stat", "a", "-o", "json"), `"uploaded": true`)
 

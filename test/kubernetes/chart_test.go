@@ -86,6 +86,7 @@ func TestChartRDMA(t *testing.T) {
 	cache := sh.run(t, values+"-s templates/cache.yaml")
 	for _, want := range []string{
 		"rdma/hca: 1", `"k8s.v1.cni.cncf.io/networks":"roce"`, "hugepages-2Mi: 32Gi", "--memory=40960MiB",
+		"--transports=shm,verbs,tcp",
 	} {
 		require.Contains(t, cache, want)
 	}
@@ -99,6 +100,7 @@ func TestChartRDMA(t *testing.T) {
 		require.NotContains(t, others, unwanted)
 	}
 	require.Contains(t, others, "--transports=shm,tcp")
+	require.NotContains(t, sh.run(t, template), "verbs", "nothing has asked for RDMA, which is not encrypted")
 
 	driver := sh.run(t, template+"--set csi.rdma.resource=rdma/hca,csi.rdma.network=roce -s templates/csi.yaml")
 	require.Equal(t, 1, strings.Count(driver, "rdma/hca"), "only the mounter needs a device")

@@ -29,7 +29,7 @@ var layers = map[string][]string{
 	},
 	"server/internal/access": {"admission", "auth", "audit", "locate", "clientsession"},
 	"server/internal/kvstore": {
-		"fsm", "snapshot", "replica", "integrity", "kv", "quota", "sweeper", "salvage",
+		"fsm", "migrate", "snapshot", "replica", "integrity", "kv", "quota", "sweeper", "salvage",
 	},
 	"server/internal/cache":      {"chunks", "catalog", "readthrough", "evictable", "jobs"},
 	"server/internal/checkpoint": {"pieces", "holder", "writeback"},

@@ -58,6 +58,9 @@ func TestCompatibilityCoversThePublicPackages(t *testing.T) {
 	script, err := os.ReadFile("../framework/tools/breaking.sh")
 	require.NoError(t, err)
 	assert.Contains(t, string(script), "packages=("+strings.Join(sdk, " ")+")")
+	checker, err := os.ReadFile("../../internal/tools/compatcheck/goapi.go")
+	require.NoError(t, err)
+	assert.Contains(t, string(checker), `[]string{"`+strings.Join(sdk, `", "`)+`"}`)
 	page, err := os.ReadFile("../../docs/reference/compatibility.md")
 	require.NoError(t, err)
 	for _, dir := range sdk {

@@ -20,6 +20,7 @@ import (
 // startClusterShell starts a cluster for b, and returns a directory in which scripts can run kvctl as the operator.
 func startClusterShell(t *testing.T, b *bucket) (dir string) {
 	t.Setenv("KVD_ENDPOINTS", ownCluster(t, 1, "--store="+b.url("")).Endpoints()[0])
+	t.Setenv("KVD_WAIT_FOR_UPLOADS", "0") // so that a put leaves its upload in progress
 	t.Setenv("PATH", filepath.Dir(kvctlBin)+":"+os.Getenv("PATH"))
 	return tempDir(t)
 }

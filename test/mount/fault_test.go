@@ -216,6 +216,24 @@ func TestFullSpool(t *testing.T) {
 	}
 }
 
+func TestRemovalOfAnOpenFileNeedsFreeSpace(t *testing.T) {
+	smallDisk := tempDir(t)
+	require.NoError(t, syscall.Mount("tmpfs", smallDisk, "tmpfs", 0, "size=8m"))
+	m := newBucket(t).mount("", "--writable", "--spool-size=1MiB", "--spool-dir="+smallDisk)
+	data := random(5 * mib)
+	for _, name := range []string{"first", "second"} {
+		writeFile(t, m.path(name), data)
+	}
+	first := m.open("first", os.O_RDONLY)
+	second := m.open("second", os.O_RDONLY)
+	require.NoError(t, syscall.Unlink(m.path("first")))
+	require.ErrorIs(t, syscall.Unlink(m.path("second")), syscall.EBUSY)
+	m.awaitLog("choose another --spool-dir")
+	require.True(t, readFile(t, m.path("second")) == data)
+	require.NoError(t, first.Close())
+	require.NoError(t, second.Close())
+}
+
 func TestTokenWithoutWritePermission(t *testing.T) {
 	c := sharedCluster(t)
 	ns := c.namespace(t, admin.NamespaceSpec{})

@@ -260,7 +260,9 @@ func (ns *namespace) endpoints() string {
 
 // run runs kvctl as the operator.
 func (ns *namespace) run(args ...string) (string, error) {
-	out, err := exec.Command(kvctlBin, append([]string{ns.endpoints(), "-n", ns.name}, args...)...).CombinedOutput()
+	cmd := exec.Command(kvctlBin, append([]string{ns.endpoints(), "-n", ns.name}, args...)...)
+	cmd.Env = append(os.Environ(), "KVD_WAIT_FOR_UPLOADS=0") // tests flush when they need to
+	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
 

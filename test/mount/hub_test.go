@@ -58,13 +58,23 @@ func TestHubURL(t *testing.T) {
 	require.Contains(t, string(out), "can only read")
 }
 
-func TestHubSnapshotStaysAtItsCommit(t *testing.T) {
-	hub, _ := startHub(t, "org/model")
-	hub.Commit("main", map[string][]byte{"config.json": []byte("old")})
-	m := start(t, tempDir(t), nil, "hf://org/model", "--snapshot")
-	hub.Commit("main", map[string][]byte{"config.json": []byte("newer")})
-	m.crash()
-	require.Equal(t, "old", readFile(t, m.path("config.json")))
+func TestHubMountStaysAtItsCommit(t *testing.T) {
+	for name, mount := range map[string]func(t *testing.T) *mounted{
+		"URL": func(t *testing.T) *mounted { return start(t, tempDir(t), nil, "hf://org/model") },
+		"namespace": func(t *testing.T) *mounted {
+			return ownCluster(t, 1, "--store=hf://").namespace(t, admin.NamespaceSpec{Origin: "hf://org/model"}).mount()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			hub, _ := startHub(t, "org/model")
+			hub.Commit("main", map[string][]byte{"config.json": []byte("old"), "onnx/weights": []byte("old")})
+			m := mount(t)
+			require.Equal(t, "old", readFile(t, m.path("config.json")))
+			hub.Commit("main", map[string][]byte{"config.json": []byte("newer"), "onnx/weights": []byte("newer")})
+			m.crash() // which makes a live mount ask the Hub again
+			require.Equal(t, "oldold", shell(t, m.dir, "cat config.json onnx/weights"))
+		})
+	}
 }
 
 func TestHubCommitIsListedWithItsReadersToken(t *testing.T) {

@@ -179,13 +179,14 @@ func TestLinksThatLeaveTheURL(t *testing.T) {
 		linkedTree(t, c.origin)
 		ns := c.namespace(t, admin.NamespaceSpec{Origin: "files/snapshot"})
 		requireConfined(t, ns.mount())
-		requireConfined(t, ns.mount("--snapshot"))
+		requireConfined(t, ns.mount("--snapshot", "--skip-invalid"))
 		require.Contains(t, ns.mustRun(t, "ls", "links/"), `"links/a"`)
-		require.Contains(t, ns.mustRun(t, "dump", "", tempDir(t)), "skipped 2 names")
+		require.Contains(t, ns.mustRun(t, "dump", "", tempDir(t), "--skip-invalid"), "skipped 2 names")
 
 		point := tempDir(t)
 		t.Cleanup(func() { _ = syscall.Unmount(point, syscall.MNT_DETACH) })
-		out, err := kvdCommand("mount", ns.name, point, ns.endpoints(), "--snapshot", "--background").CombinedOutput()
+		out, err := kvdCommand("mount", ns.name, point, ns.endpoints(),
+			"--snapshot", "--skip-invalid", "--background").CombinedOutput()
 		require.NoError(t, err, "%s", out)
 		require.Regexp(t, "warning: .*hiding names.* count=2 ", string(out))
 	})

@@ -133,6 +133,7 @@ func TestUnmountWithoutAnAnswer(t *testing.T) {
 	testutil.Slow(t)
 	m := newTeam(t)
 	job := m.mountJob("run-42")
+	writeFile(t, job.path("final.pt"), "weights")
 	unmount := "kvd unmount " + job.dir
 	job.signalHost(syscall.SIGSTOP)
 	require.Contains(t, m.fails(unmount), "resume or kill")

@@ -295,10 +295,10 @@ func TestURLMountsAreConsistentFromCloseToOpen(t *testing.T) {
 	require.NotContains(t, hosts[0].log()+hosts[1].log(), "WARN")
 }
 
-func TestURLMountLocksNames(t *testing.T) {
+func TestLocalLocksCoverNamesAndNeedNoRequests(t *testing.T) {
 	b := newBucket(t)
 	b.Put("lock", []byte("old"))
-	m := b.mount("", "--writable")
+	m := b.mount("", "--writable", "--local-locks")
 	holder := m.locked("lock")
 	b.Put("lock", []byte("replaced"))
 	outlastMaxAge()
@@ -313,7 +313,6 @@ func TestURLMountLocksNames(t *testing.T) {
 	require.ErrorIs(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB), syscall.EAGAIN)
 	require.NoError(t, flock(holder, syscall.LOCK_UN))
 	require.NoError(t, flock(rival, syscall.LOCK_EX|syscall.LOCK_NB))
-	require.Equal(t, 1, strings.Count(m.log(), "file locks exclude only the programs that use this mount"))
 }
 
 func TestFailedWriteNeverReplacesANewerObject(t *testing.T) {

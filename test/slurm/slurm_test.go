@@ -45,6 +45,14 @@ func TestJob(t *testing.T) {
 	require.Empty(t, j.leftovers())
 }
 
+func TestRDMASetting(t *testing.T) {
+	u := newUser(t, nobody)
+	u.env = append(u.env, "RDMA=1")
+	// The brackets keep the pattern from matching the command line of grep itself.
+	j := u.submit("gpu[1-3]", "sh", "-ec", `grep -qsa 'shm,verb[s],tcp' /proc/[0-9]*/cmdline`)
+	require.Equal(t, "COMPLETED 0:0", j.awaitEnd())
+}
+
 func TestDrivesAndHostSuffix(t *testing.T) {
 	u := newUser(t, nobody)
 	u.env = append(u.env, "CACHE_DIR=/run/local,/run/local/second", "HOST_SUFFIX=-ib")

@@ -2,6 +2,16 @@ package kvdv1
 
 import "cmp"
 
+// The values of ClusterSpec.Format. A node refuses a spec whose format it does not know.
+const (
+	// SpecFormat is the format of a new cluster's spec.
+	SpecFormat = 1
+	// SpecFormatIndexOne is like SpecFormat, except that all logs of the cluster have begun at index 1,
+	// whatever its generation. Only a migration sets it. It is a format instead of a field, because a
+	// build that lacks a field of the spec would take its data directory for damaged.
+	SpecFormatIndexOne = 2
+)
+
 // Ancestry orders the clusters that descend from each other, through their state or kvd recover.
 type Ancestry struct {
 	hashSeed      uint64 // the same in all of them

@@ -100,6 +100,9 @@ const (
 	FetchRequest_MODE_PREFETCH FetchRequest_Mode = 10
 	// Evict the chunks before any others when space is needed, unless they are read again.
 	FetchRequest_MODE_RELEASE FetchRequest_Mode = 11
+	// Drop all chunks of the objects whose stamps have changed. Each object is named by its first chunk,
+	// and has no result. Only for Maintain.
+	FetchRequest_MODE_REVALIDATE FetchRequest_Mode = 12
 )
 
 // Enum value maps for FetchRequest_Mode.
@@ -115,6 +118,7 @@ var (
 		9:  "MODE_RELAY",
 		10: "MODE_PREFETCH",
 		11: "MODE_RELEASE",
+		12: "MODE_REVALIDATE",
 	}
 	FetchRequest_Mode_value = map[string]int32{
 		"MODE_UNSPECIFIED":     0,
@@ -127,6 +131,7 @@ var (
 		"MODE_RELAY":           9,
 		"MODE_PREFETCH":        10,
 		"MODE_RELEASE":         11,
+		"MODE_REVALIDATE":      12,
 	}
 )
 
@@ -767,8 +772,11 @@ type BrowseResponse struct {
 	Skipped        int64                  `protobuf:"varint,3,opt,name=skipped,proto3" json:"skipped,omitempty"`                                    // Names that the origin cannot serve, since the previous response.
 	SkippedExample string                 `protobuf:"bytes,4,opt,name=skipped_example,json=skippedExample,proto3" json:"skipped_example,omitempty"` // Names one of them, and says why.
 	AgeNs          int64                  `protobuf:"varint,5,opt,name=age_ns,json=ageNs,proto3" json:"age_ns,omitempty"`                           // See DescribeRequest.
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	Unsorted       bool                   `protobuf:"varint,6,opt,name=unsorted,proto3" json:"unsorted,omitempty"`                                  // The origin does not list in order, so the items come from a scan of the whole prefix.
+	// In a heartbeat, the pages that such an origin has listed since the request arrived. It grows while a scan advances.
+	ScannedPages  uint64 `protobuf:"varint,7,opt,name=scanned_pages,json=scannedPages,proto3" json:"scanned_pages,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BrowseResponse) Reset() {
@@ -832,6 +840,20 @@ func (x *BrowseResponse) GetSkippedExample() string {
 func (x *BrowseResponse) GetAgeNs() int64 {
 	if x != nil {
 		return x.AgeNs
+	}
+	return 0
+}
+
+func (x *BrowseResponse) GetUnsorted() bool {
+	if x != nil {
+		return x.Unsorted
+	}
+	return false
+}
+
+func (x *BrowseResponse) GetScannedPages() uint64 {
+	if x != nil {
+		return x.ScannedPages
 	}
 	return 0
 }
@@ -1009,8 +1031,10 @@ type FetchRequest_Chunk struct {
 	BlobId []byte `protobuf:"bytes,6,opt,name=blob_id,json=blobId,proto3" json:"blob_id,omitempty"`
 	// The layout.Receipt of a chunk in a namespace that evicts. Such a chunk has a key, its value's ID as
 	// blob_id, and its own size.
-	Owner         uint64 `protobuf:"varint,7,opt,name=owner,proto3" json:"owner,omitempty"`
-	Nonce         uint64 `protobuf:"fixed64,8,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	Owner uint64 `protobuf:"varint,7,opt,name=owner,proto3" json:"owner,omitempty"`
+	Nonce uint64 `protobuf:"fixed64,8,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	// In MODE_REVALIDATE, the origin.Object.Stamp that the sender has seen.
+	Stamp         uint32 `protobuf:"fixed32,9,opt,name=stamp,proto3" json:"stamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1097,6 +1121,13 @@ func (x *FetchRequest_Chunk) GetOwner() uint64 {
 func (x *FetchRequest_Chunk) GetNonce() uint64 {
 	if x != nil {
 		return x.Nonce
+	}
+	return 0
+}
+
+func (x *FetchRequest_Chunk) GetStamp() uint32 {
+	if x != nil {
+		return x.Stamp
 	}
 	return 0
 }
@@ -1245,7 +1276,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"attributes\x18\a \x01(\fR\n" +
 	"attributes\x12\x1a\n" +
 	"\bverified\x18\b \x01(\bR\bverified\x12\x15\n" +
-	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\"\x9c\x05\n" +
+	"\x06age_ns\x18\t \x01(\x03R\x05ageNs\"\xc7\x05\n" +
 	"\fFetchRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12-\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x19.kvd.v1.FetchRequest.ModeR\x04mode\x122\n" +
@@ -1254,7 +1285,7 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"read_ahead\x18\x06 \x01(\bR\treadAhead\x12\x1a\n" +
 	"\brevision\x18\x14 \x01(\tR\brevision\x12\x16\n" +
-	"\x06random\x18\x1e \x01(\bR\x06random\x1a\xcb\x01\n" +
+	"\x06random\x18\x1e \x01(\bR\x06random\x1a\xe1\x01\n" +
 	"\x05Chunk\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\fR\aversion\x12\x12\n" +
@@ -1263,7 +1294,8 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x05range\x18\x04 \x01(\v2\x11.kvd.v1.ByteRangeR\x05range\x12\x17\n" +
 	"\ablob_id\x18\x06 \x01(\fR\x06blobId\x12\x14\n" +
 	"\x05owner\x18\a \x01(\x04R\x05owner\x12\x14\n" +
-	"\x05nonce\x18\b \x01(\x06R\x05nonce\"\xc7\x01\n" +
+	"\x05nonce\x18\b \x01(\x06R\x05nonce\x12\x14\n" +
+	"\x05stamp\x18\t \x01(\aR\x05stamp\"\xdc\x01\n" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tMODE_READ\x10\x01\x12\r\n" +
@@ -1276,7 +1308,8 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"MODE_RELAY\x10\t\x12\x11\n" +
 	"\rMODE_PREFETCH\x10\n" +
 	"\x12\x10\n" +
-	"\fMODE_RELEASE\x10\v\"\xc1\x04\n" +
+	"\fMODE_RELEASE\x10\v\x12\x13\n" +
+	"\x0fMODE_REVALIDATE\x10\f\"\xc1\x04\n" +
 	"\rFetchResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12(\n" +
 	"\x05table\x18\x02 \x01(\v2\x12.kvd.v1.IndexTableR\x05table\x126\n" +
@@ -1313,13 +1346,15 @@ const file_kvd_v1_cache_proto_rawDesc = "" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x12\x1c\n" +
 	"\tdelimiter\x18\b \x01(\fR\tdelimiter\x12\x1c\n" +
 	"\n" +
-	"max_age_ns\x18\t \x01(\x03R\bmaxAgeNs\"\xaf\x01\n" +
+	"max_age_ns\x18\t \x01(\x03R\bmaxAgeNs\"\xf0\x01\n" +
 	"\x0eBrowseResponse\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\bR\x04done\x12/\n" +
 	"\x05items\x18\x02 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x18\n" +
 	"\askipped\x18\x03 \x01(\x03R\askipped\x12'\n" +
 	"\x0fskipped_example\x18\x04 \x01(\tR\x0eskippedExample\x12\x15\n" +
-	"\x06age_ns\x18\x05 \x01(\x03R\x05ageNs*\\\n" +
+	"\x06age_ns\x18\x05 \x01(\x03R\x05ageNs\x12\x1a\n" +
+	"\bunsorted\x18\x06 \x01(\bR\bunsorted\x12#\n" +
+	"\rscanned_pages\x18\a \x01(\x04R\fscannedPages*\\\n" +
 	"\x04Tier\x12\x14\n" +
 	"\x10TIER_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vTIER_MEMORY\x10\x01\x12\r\n" +

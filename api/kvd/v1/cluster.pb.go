@@ -141,7 +141,7 @@ func (x FixedLimit_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FixedLimit_Kind.Descriptor instead.
 func (FixedLimit_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34, 0}
 }
 
 // NodeRecord is a node's entry in the replicated registry. The record of a cache node is deleted
@@ -962,6 +962,110 @@ func (x *PlannedMove) GetReason() string {
 	return ""
 }
 
+type FindWrittenRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Prefix        []byte                 `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindWrittenRequest) Reset() {
+	*x = FindWrittenRequest{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindWrittenRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindWrittenRequest) ProtoMessage() {}
+
+func (x *FindWrittenRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindWrittenRequest.ProtoReflect.Descriptor instead.
+func (*FindWrittenRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *FindWrittenRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *FindWrittenRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+type FindWrittenResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Found         bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`                       // A directory with a key under the prefix has been written. The key itself need not have been.
+	HasState      bool                   `protobuf:"varint,2,opt,name=has_state,json=hasState,proto3" json:"has_state,omitempty"` // The cluster keeps a state, and so would know if a predecessor had lost writes.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindWrittenResponse) Reset() {
+	*x = FindWrittenResponse{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindWrittenResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindWrittenResponse) ProtoMessage() {}
+
+func (x *FindWrittenResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindWrittenResponse.ProtoReflect.Descriptor instead.
+func (*FindWrittenResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *FindWrittenResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
+func (x *FindWrittenResponse) GetHasState() bool {
+	if x != nil {
+		return x.HasState
+	}
+	return false
+}
+
 type GetGatewayTimelineRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -970,7 +1074,7 @@ type GetGatewayTimelineRequest struct {
 
 func (x *GetGatewayTimelineRequest) Reset() {
 	*x = GetGatewayTimelineRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -982,7 +1086,7 @@ func (x *GetGatewayTimelineRequest) String() string {
 func (*GetGatewayTimelineRequest) ProtoMessage() {}
 
 func (x *GetGatewayTimelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[12]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -995,7 +1099,7 @@ func (x *GetGatewayTimelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetGatewayTimelineRequest.ProtoReflect.Descriptor instead.
 func (*GetGatewayTimelineRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 type GetGatewayTimelineResponse struct {
@@ -1007,7 +1111,7 @@ type GetGatewayTimelineResponse struct {
 
 func (x *GetGatewayTimelineResponse) Reset() {
 	*x = GetGatewayTimelineResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1019,7 +1123,7 @@ func (x *GetGatewayTimelineResponse) String() string {
 func (*GetGatewayTimelineResponse) ProtoMessage() {}
 
 func (x *GetGatewayTimelineResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[13]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1032,7 +1136,7 @@ func (x *GetGatewayTimelineResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetGatewayTimelineResponse.ProtoReflect.Descriptor instead.
 func (*GetGatewayTimelineResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetGatewayTimelineResponse) GetTimeline() *Timeline {
@@ -1050,7 +1154,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1062,7 +1166,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[14]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1075,7 +1179,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 type StatusResponse struct {
@@ -1139,7 +1243,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1151,7 +1255,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[15]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1164,7 +1268,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *StatusResponse) GetClusterId() string {
@@ -1447,7 +1551,7 @@ type RDMAStatus struct {
 
 func (x *RDMAStatus) Reset() {
 	*x = RDMAStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1459,7 +1563,7 @@ func (x *RDMAStatus) String() string {
 func (*RDMAStatus) ProtoMessage() {}
 
 func (x *RDMAStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[16]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1472,7 +1576,7 @@ func (x *RDMAStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RDMAStatus.ProtoReflect.Descriptor instead.
 func (*RDMAStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RDMAStatus) GetHasDevice() bool {
@@ -1523,7 +1627,7 @@ type PairCounts struct {
 
 func (x *PairCounts) Reset() {
 	*x = PairCounts{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1535,7 +1639,7 @@ func (x *PairCounts) String() string {
 func (*PairCounts) ProtoMessage() {}
 
 func (x *PairCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[17]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1548,7 +1652,7 @@ func (x *PairCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairCounts.ProtoReflect.Descriptor instead.
 func (*PairCounts) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PairCounts) GetTotal() uint32 {
@@ -1585,7 +1689,7 @@ type OriginFault struct {
 
 func (x *OriginFault) Reset() {
 	*x = OriginFault{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1597,7 +1701,7 @@ func (x *OriginFault) String() string {
 func (*OriginFault) ProtoMessage() {}
 
 func (x *OriginFault) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[18]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1610,7 +1714,7 @@ func (x *OriginFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginFault.ProtoReflect.Descriptor instead.
 func (*OriginFault) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *OriginFault) GetNamespace() string {
@@ -1656,7 +1760,7 @@ type CacheDrive struct {
 
 func (x *CacheDrive) Reset() {
 	*x = CacheDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1668,7 +1772,7 @@ func (x *CacheDrive) String() string {
 func (*CacheDrive) ProtoMessage() {}
 
 func (x *CacheDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[19]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1681,7 +1785,7 @@ func (x *CacheDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CacheDrive.ProtoReflect.Descriptor instead.
 func (*CacheDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CacheDrive) GetDir() string {
@@ -1733,7 +1837,7 @@ type WriteDrive struct {
 
 func (x *WriteDrive) Reset() {
 	*x = WriteDrive{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1745,7 +1849,7 @@ func (x *WriteDrive) String() string {
 func (*WriteDrive) ProtoMessage() {}
 
 func (x *WriteDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[20]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1758,7 +1862,7 @@ func (x *WriteDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive.ProtoReflect.Descriptor instead.
 func (*WriteDrive) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *WriteDrive) GetDir() string {
@@ -1811,7 +1915,7 @@ type ArenaStatus struct {
 
 func (x *ArenaStatus) Reset() {
 	*x = ArenaStatus{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1823,7 +1927,7 @@ func (x *ArenaStatus) String() string {
 func (*ArenaStatus) ProtoMessage() {}
 
 func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[21]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1836,7 +1940,7 @@ func (x *ArenaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ArenaStatus.ProtoReflect.Descriptor instead.
 func (*ArenaStatus) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ArenaStatus) GetLimitBytes() uint64 {
@@ -1912,7 +2016,7 @@ type CreateNamespaceRequest struct {
 
 func (x *CreateNamespaceRequest) Reset() {
 	*x = CreateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1924,7 +2028,7 @@ func (x *CreateNamespaceRequest) String() string {
 func (*CreateNamespaceRequest) ProtoMessage() {}
 
 func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[22]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1937,7 +2041,7 @@ func (x *CreateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CreateNamespaceRequest) GetName() string {
@@ -2054,7 +2158,7 @@ type CreateNamespaceResponse struct {
 
 func (x *CreateNamespaceResponse) Reset() {
 	*x = CreateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2066,7 +2170,7 @@ func (x *CreateNamespaceResponse) String() string {
 func (*CreateNamespaceResponse) ProtoMessage() {}
 
 func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[23]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2079,7 +2183,7 @@ func (x *CreateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CreateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -2107,7 +2211,7 @@ type UpdateNamespaceRequest struct {
 
 func (x *UpdateNamespaceRequest) Reset() {
 	*x = UpdateNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2119,7 +2223,7 @@ func (x *UpdateNamespaceRequest) String() string {
 func (*UpdateNamespaceRequest) ProtoMessage() {}
 
 func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[24]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2132,7 +2236,7 @@ func (x *UpdateNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *UpdateNamespaceRequest) GetNamespaceId() uint32 {
@@ -2207,7 +2311,7 @@ type UpdateNamespaceResponse struct {
 
 func (x *UpdateNamespaceResponse) Reset() {
 	*x = UpdateNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2219,7 +2323,7 @@ func (x *UpdateNamespaceResponse) String() string {
 func (*UpdateNamespaceResponse) ProtoMessage() {}
 
 func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[25]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2232,7 +2336,7 @@ func (x *UpdateNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*UpdateNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *UpdateNamespaceResponse) GetNamespace() *NamespaceInfo {
@@ -2253,7 +2357,7 @@ type DropNamespaceRequest struct {
 
 func (x *DropNamespaceRequest) Reset() {
 	*x = DropNamespaceRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2265,7 +2369,7 @@ func (x *DropNamespaceRequest) String() string {
 func (*DropNamespaceRequest) ProtoMessage() {}
 
 func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[26]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2278,7 +2382,7 @@ func (x *DropNamespaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceRequest.ProtoReflect.Descriptor instead.
 func (*DropNamespaceRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DropNamespaceRequest) GetNamespaceId() uint32 {
@@ -2303,7 +2407,7 @@ type DropNamespaceResponse struct {
 
 func (x *DropNamespaceResponse) Reset() {
 	*x = DropNamespaceResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2315,7 +2419,7 @@ func (x *DropNamespaceResponse) String() string {
 func (*DropNamespaceResponse) ProtoMessage() {}
 
 func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[27]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2328,7 +2432,96 @@ func (x *DropNamespaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropNamespaceResponse.ProtoReflect.Descriptor instead.
 func (*DropNamespaceResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+}
+
+// RemoveGrantsRequest has the fields of the DropNamespaceRequest that will follow.
+type RemoveGrantsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Force         bool                   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveGrantsRequest) Reset() {
+	*x = RemoveGrantsRequest{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveGrantsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveGrantsRequest) ProtoMessage() {}
+
+func (x *RemoveGrantsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveGrantsRequest.ProtoReflect.Descriptor instead.
+func (*RemoveGrantsRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *RemoveGrantsRequest) GetNamespaceId() uint32 {
+	if x != nil {
+		return x.NamespaceId
+	}
+	return 0
+}
+
+func (x *RemoveGrantsRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
+type RemoveGrantsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveGrantsResponse) Reset() {
+	*x = RemoveGrantsResponse{}
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveGrantsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveGrantsResponse) ProtoMessage() {}
+
+func (x *RemoveGrantsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveGrantsResponse.ProtoReflect.Descriptor instead.
+func (*RemoveGrantsResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 type EvictURLRequest struct {
@@ -2341,7 +2534,7 @@ type EvictURLRequest struct {
 
 func (x *EvictURLRequest) Reset() {
 	*x = EvictURLRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2353,7 +2546,7 @@ func (x *EvictURLRequest) String() string {
 func (*EvictURLRequest) ProtoMessage() {}
 
 func (x *EvictURLRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[28]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2366,7 +2559,7 @@ func (x *EvictURLRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictURLRequest.ProtoReflect.Descriptor instead.
 func (*EvictURLRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *EvictURLRequest) GetUrl() string {
@@ -2393,7 +2586,7 @@ type EvictURLResponse struct {
 
 func (x *EvictURLResponse) Reset() {
 	*x = EvictURLResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2405,7 +2598,7 @@ func (x *EvictURLResponse) String() string {
 func (*EvictURLResponse) ProtoMessage() {}
 
 func (x *EvictURLResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[29]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2418,7 +2611,7 @@ func (x *EvictURLResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictURLResponse.ProtoReflect.Descriptor instead.
 func (*EvictURLResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *EvictURLResponse) GetOrigins() []string {
@@ -2448,7 +2641,7 @@ type FixedLimit struct {
 
 func (x *FixedLimit) Reset() {
 	*x = FixedLimit{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2460,7 +2653,7 @@ func (x *FixedLimit) String() string {
 func (*FixedLimit) ProtoMessage() {}
 
 func (x *FixedLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[30]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2473,7 +2666,7 @@ func (x *FixedLimit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FixedLimit.ProtoReflect.Descriptor instead.
 func (*FixedLimit) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FixedLimit) GetKind() FixedLimit_Kind {
@@ -2512,7 +2705,7 @@ type UsageRequest struct {
 
 func (x *UsageRequest) Reset() {
 	*x = UsageRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2524,7 +2717,7 @@ func (x *UsageRequest) String() string {
 func (*UsageRequest) ProtoMessage() {}
 
 func (x *UsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[31]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2537,7 +2730,7 @@ func (x *UsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageRequest.ProtoReflect.Descriptor instead.
 func (*UsageRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 type UsageResponse struct {
@@ -2549,7 +2742,7 @@ type UsageResponse struct {
 
 func (x *UsageResponse) Reset() {
 	*x = UsageResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2561,7 +2754,7 @@ func (x *UsageResponse) String() string {
 func (*UsageResponse) ProtoMessage() {}
 
 func (x *UsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[32]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2574,7 +2767,7 @@ func (x *UsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageResponse.ProtoReflect.Descriptor instead.
 func (*UsageResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *UsageResponse) GetNamespaces() []*NamespaceUsage {
@@ -2613,7 +2806,7 @@ type NamespaceUsage struct {
 
 func (x *NamespaceUsage) Reset() {
 	*x = NamespaceUsage{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2625,7 +2818,7 @@ func (x *NamespaceUsage) String() string {
 func (*NamespaceUsage) ProtoMessage() {}
 
 func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[33]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2638,7 +2831,7 @@ func (x *NamespaceUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NamespaceUsage.ProtoReflect.Descriptor instead.
 func (*NamespaceUsage) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *NamespaceUsage) GetNamespaceId() uint32 {
@@ -2754,7 +2947,7 @@ type ListNamespacesRequest struct {
 
 func (x *ListNamespacesRequest) Reset() {
 	*x = ListNamespacesRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2766,7 +2959,7 @@ func (x *ListNamespacesRequest) String() string {
 func (*ListNamespacesRequest) ProtoMessage() {}
 
 func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[34]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2779,7 +2972,7 @@ func (x *ListNamespacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesRequest.ProtoReflect.Descriptor instead.
 func (*ListNamespacesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 type ListNamespacesResponse struct {
@@ -2792,7 +2985,7 @@ type ListNamespacesResponse struct {
 
 func (x *ListNamespacesResponse) Reset() {
 	*x = ListNamespacesResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2804,7 +2997,7 @@ func (x *ListNamespacesResponse) String() string {
 func (*ListNamespacesResponse) ProtoMessage() {}
 
 func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[35]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2817,7 +3010,7 @@ func (x *ListNamespacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNamespacesResponse.ProtoReflect.Descriptor instead.
 func (*ListNamespacesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListNamespacesResponse) GetNamespaces() []*NamespaceInfo {
@@ -2844,7 +3037,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2856,7 +3049,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[36]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2869,7 +3062,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -2894,7 +3087,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2906,7 +3099,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[37]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2919,7 +3112,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 // Grant gives permissions in one namespace or in all. Admin implies read and write. Admin on all
@@ -2937,7 +3130,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2949,7 +3142,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[38]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2962,7 +3155,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Grant) GetNamespace() string {
@@ -3007,7 +3200,7 @@ type TokenInfo struct {
 
 func (x *TokenInfo) Reset() {
 	*x = TokenInfo{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3019,7 +3212,7 @@ func (x *TokenInfo) String() string {
 func (*TokenInfo) ProtoMessage() {}
 
 func (x *TokenInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[39]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3032,7 +3225,7 @@ func (x *TokenInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenInfo.ProtoReflect.Descriptor instead.
 func (*TokenInfo) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *TokenInfo) GetId() string {
@@ -3083,7 +3276,7 @@ type CreateTokenRequest struct {
 
 func (x *CreateTokenRequest) Reset() {
 	*x = CreateTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3095,7 +3288,7 @@ func (x *CreateTokenRequest) String() string {
 func (*CreateTokenRequest) ProtoMessage() {}
 
 func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[40]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3108,7 +3301,7 @@ func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CreateTokenRequest) GetId() string {
@@ -3155,7 +3348,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3167,7 +3360,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[41]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3180,7 +3373,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CreateTokenResponse) GetToken() *TokenInfo {
@@ -3201,7 +3394,7 @@ type GrantAccountRequest struct {
 
 func (x *GrantAccountRequest) Reset() {
 	*x = GrantAccountRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3213,7 +3406,7 @@ func (x *GrantAccountRequest) String() string {
 func (*GrantAccountRequest) ProtoMessage() {}
 
 func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[42]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3226,7 +3419,7 @@ func (x *GrantAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountRequest.ProtoReflect.Descriptor instead.
 func (*GrantAccountRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *GrantAccountRequest) GetAccount() string {
@@ -3253,7 +3446,7 @@ type GrantAccountResponse struct {
 
 func (x *GrantAccountResponse) Reset() {
 	*x = GrantAccountResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3265,7 +3458,7 @@ func (x *GrantAccountResponse) String() string {
 func (*GrantAccountResponse) ProtoMessage() {}
 
 func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[43]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3278,7 +3471,7 @@ func (x *GrantAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantAccountResponse.ProtoReflect.Descriptor instead.
 func (*GrantAccountResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GrantAccountResponse) GetToken() *TokenInfo {
@@ -3303,7 +3496,7 @@ type ListTokensRequest struct {
 
 func (x *ListTokensRequest) Reset() {
 	*x = ListTokensRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3315,7 +3508,7 @@ func (x *ListTokensRequest) String() string {
 func (*ListTokensRequest) ProtoMessage() {}
 
 func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[44]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3328,7 +3521,7 @@ func (x *ListTokensRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensRequest.ProtoReflect.Descriptor instead.
 func (*ListTokensRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 type ListTokensResponse struct {
@@ -3340,7 +3533,7 @@ type ListTokensResponse struct {
 
 func (x *ListTokensResponse) Reset() {
 	*x = ListTokensResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3352,7 +3545,7 @@ func (x *ListTokensResponse) String() string {
 func (*ListTokensResponse) ProtoMessage() {}
 
 func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[45]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3365,7 +3558,7 @@ func (x *ListTokensResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTokensResponse.ProtoReflect.Descriptor instead.
 func (*ListTokensResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListTokensResponse) GetTokens() []*TokenInfo {
@@ -3384,7 +3577,7 @@ type RevokeTokenRequest struct {
 
 func (x *RevokeTokenRequest) Reset() {
 	*x = RevokeTokenRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3396,7 +3589,7 @@ func (x *RevokeTokenRequest) String() string {
 func (*RevokeTokenRequest) ProtoMessage() {}
 
 func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[46]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3409,7 +3602,7 @@ func (x *RevokeTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTokenRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *RevokeTokenRequest) GetId() string {
@@ -3427,7 +3620,7 @@ type RevokeTokenResponse struct {
 
 func (x *RevokeTokenResponse) Reset() {
 	*x = RevokeTokenResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3439,7 +3632,7 @@ func (x *RevokeTokenResponse) String() string {
 func (*RevokeTokenResponse) ProtoMessage() {}
 
 func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[47]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3452,7 +3645,7 @@ func (x *RevokeTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTokenResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTokenResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 type RotateKeysRequest struct {
@@ -3464,7 +3657,7 @@ type RotateKeysRequest struct {
 
 func (x *RotateKeysRequest) Reset() {
 	*x = RotateKeysRequest{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3476,7 +3669,7 @@ func (x *RotateKeysRequest) String() string {
 func (*RotateKeysRequest) ProtoMessage() {}
 
 func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[48]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3489,7 +3682,7 @@ func (x *RotateKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysRequest.ProtoReflect.Descriptor instead.
 func (*RotateKeysRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RotateKeysRequest) GetNamespace() string {
@@ -3508,7 +3701,7 @@ type RotateKeysResponse struct {
 
 func (x *RotateKeysResponse) Reset() {
 	*x = RotateKeysResponse{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3520,7 +3713,7 @@ func (x *RotateKeysResponse) String() string {
 func (*RotateKeysResponse) ProtoMessage() {}
 
 func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[49]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3533,7 +3726,7 @@ func (x *RotateKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RotateKeysResponse.ProtoReflect.Descriptor instead.
 func (*RotateKeysResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{49}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RotateKeysResponse) GetSessions() uint32 {
@@ -3554,7 +3747,7 @@ type RDMAStatus_Client struct {
 
 func (x *RDMAStatus_Client) Reset() {
 	*x = RDMAStatus_Client{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[51]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3566,7 +3759,7 @@ func (x *RDMAStatus_Client) String() string {
 func (*RDMAStatus_Client) ProtoMessage() {}
 
 func (x *RDMAStatus_Client) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[51]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3579,7 +3772,7 @@ func (x *RDMAStatus_Client) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RDMAStatus_Client.ProtoReflect.Descriptor instead.
 func (*RDMAStatus_Client) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{16, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{18, 0}
 }
 
 func (x *RDMAStatus_Client) GetName() string {
@@ -3608,7 +3801,7 @@ type WriteDrive_Leftovers struct {
 
 func (x *WriteDrive_Leftovers) Reset() {
 	*x = WriteDrive_Leftovers{}
-	mi := &file_kvd_v1_cluster_proto_msgTypes[52]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3620,7 +3813,7 @@ func (x *WriteDrive_Leftovers) String() string {
 func (*WriteDrive_Leftovers) ProtoMessage() {}
 
 func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_cluster_proto_msgTypes[52]
+	mi := &file_kvd_v1_cluster_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3633,7 +3826,7 @@ func (x *WriteDrive_Leftovers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteDrive_Leftovers.ProtoReflect.Descriptor instead.
 func (*WriteDrive_Leftovers) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{20, 0}
+	return file_kvd_v1_cluster_proto_rawDescGZIP(), []int{22, 0}
 }
 
 func (x *WriteDrive_Leftovers) GetDir() string {
@@ -3729,7 +3922,13 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x03add\x18\x02 \x01(\x04R\x03add\x12\x16\n" +
 	"\x06remove\x18\x03 \x01(\x04R\x06remove\x12\x16\n" +
 	"\x06leader\x18\x04 \x01(\bR\x06leader\x12\x16\n" +
-	"\x06reason\x18\x05 \x01(\tR\x06reason\"\x1b\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\"O\n" +
+	"\x12FindWrittenRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\"H\n" +
+	"\x13FindWrittenResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\x12\x1b\n" +
+	"\thas_state\x18\x02 \x01(\bR\bhasState\"\x1b\n" +
 	"\x19GetGatewayTimelineRequest\"J\n" +
 	"\x1aGetGatewayTimelineResponse\x12,\n" +
 	"\btimeline\x18\x01 \x01(\v2\x10.kvd.v1.TimelineR\btimeline\"\x0f\n" +
@@ -3878,7 +4077,11 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x14DropNamespaceRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"\x17\n" +
-	"\x15DropNamespaceResponse\"9\n" +
+	"\x15DropNamespaceResponse\"N\n" +
+	"\x13RemoveGrantsRequest\x12!\n" +
+	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
+	"\x14RemoveGrantsResponse\"9\n" +
 	"\x0fEvictURLRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\"H\n" +
@@ -3974,15 +4177,16 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x11NODE_STATE_ACTIVE\x10\x02\x12\x17\n" +
 	"\x13NODE_STATE_DRAINING\x10\x03\x12\x1e\n" +
 	"\x1aNODE_STATE_DECOMMISSIONING\x10\x04\x12\x16\n" +
-	"\x12NODE_STATE_REMOVED\x10\x052\x90\n" +
-	"\n" +
+	"\x12NODE_STATE_REMOVED\x10\x052\xa3\v\n" +
 	"\aCluster\x127\n" +
 	"\x06Status\x12\x15.kvd.v1.StatusRequest\x1a\x16.kvd.v1.StatusResponse\x12[\n" +
-	"\x12GetGatewayTimeline\x12!.kvd.v1.GetGatewayTimelineRequest\x1a\".kvd.v1.GetGatewayTimelineResponse\x12R\n" +
+	"\x12GetGatewayTimeline\x12!.kvd.v1.GetGatewayTimelineRequest\x1a\".kvd.v1.GetGatewayTimelineResponse\x12F\n" +
+	"\vFindWritten\x12\x1a.kvd.v1.FindWrittenRequest\x1a\x1b.kvd.v1.FindWrittenResponse\x12R\n" +
 	"\x0fCreateNamespace\x12\x1e.kvd.v1.CreateNamespaceRequest\x1a\x1f.kvd.v1.CreateNamespaceResponse\x12O\n" +
 	"\x0eListNamespaces\x12\x1d.kvd.v1.ListNamespacesRequest\x1a\x1e.kvd.v1.ListNamespacesResponse\x12R\n" +
 	"\x0fUpdateNamespace\x12\x1e.kvd.v1.UpdateNamespaceRequest\x1a\x1f.kvd.v1.UpdateNamespaceResponse\x12L\n" +
-	"\rDropNamespace\x12\x1c.kvd.v1.DropNamespaceRequest\x1a\x1d.kvd.v1.DropNamespaceResponse\x12=\n" +
+	"\rDropNamespace\x12\x1c.kvd.v1.DropNamespaceRequest\x1a\x1d.kvd.v1.DropNamespaceResponse\x12I\n" +
+	"\fRemoveGrants\x12\x1b.kvd.v1.RemoveGrantsRequest\x1a\x1c.kvd.v1.RemoveGrantsResponse\x12=\n" +
 	"\bEvictURL\x12\x17.kvd.v1.EvictURLRequest\x1a\x18.kvd.v1.EvictURLResponse\x124\n" +
 	"\x05Usage\x12\x14.kvd.v1.UsageRequest\x1a\x15.kvd.v1.UsageResponse\x12O\n" +
 	"\x0eTransferLeader\x12\x1d.kvd.v1.TransferLeaderRequest\x1a\x1e.kvd.v1.TransferLeaderResponse\x12F\n" +
@@ -4011,7 +4215,7 @@ func file_kvd_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_kvd_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_kvd_v1_cluster_proto_goTypes = []any{
 	(NodeState)(0),                     // 0: kvd.v1.NodeState
 	(FixedLimit_Kind)(0),               // 1: kvd.v1.FixedLimit.Kind
@@ -4027,127 +4231,135 @@ var file_kvd_v1_cluster_proto_goTypes = []any{
 	(*RebalanceRequest)(nil),           // 11: kvd.v1.RebalanceRequest
 	(*RebalanceResponse)(nil),          // 12: kvd.v1.RebalanceResponse
 	(*PlannedMove)(nil),                // 13: kvd.v1.PlannedMove
-	(*GetGatewayTimelineRequest)(nil),  // 14: kvd.v1.GetGatewayTimelineRequest
-	(*GetGatewayTimelineResponse)(nil), // 15: kvd.v1.GetGatewayTimelineResponse
-	(*StatusRequest)(nil),              // 16: kvd.v1.StatusRequest
-	(*StatusResponse)(nil),             // 17: kvd.v1.StatusResponse
-	(*RDMAStatus)(nil),                 // 18: kvd.v1.RDMAStatus
-	(*PairCounts)(nil),                 // 19: kvd.v1.PairCounts
-	(*OriginFault)(nil),                // 20: kvd.v1.OriginFault
-	(*CacheDrive)(nil),                 // 21: kvd.v1.CacheDrive
-	(*WriteDrive)(nil),                 // 22: kvd.v1.WriteDrive
-	(*ArenaStatus)(nil),                // 23: kvd.v1.ArenaStatus
-	(*CreateNamespaceRequest)(nil),     // 24: kvd.v1.CreateNamespaceRequest
-	(*CreateNamespaceResponse)(nil),    // 25: kvd.v1.CreateNamespaceResponse
-	(*UpdateNamespaceRequest)(nil),     // 26: kvd.v1.UpdateNamespaceRequest
-	(*UpdateNamespaceResponse)(nil),    // 27: kvd.v1.UpdateNamespaceResponse
-	(*DropNamespaceRequest)(nil),       // 28: kvd.v1.DropNamespaceRequest
-	(*DropNamespaceResponse)(nil),      // 29: kvd.v1.DropNamespaceResponse
-	(*EvictURLRequest)(nil),            // 30: kvd.v1.EvictURLRequest
-	(*EvictURLResponse)(nil),           // 31: kvd.v1.EvictURLResponse
-	(*FixedLimit)(nil),                 // 32: kvd.v1.FixedLimit
-	(*UsageRequest)(nil),               // 33: kvd.v1.UsageRequest
-	(*UsageResponse)(nil),              // 34: kvd.v1.UsageResponse
-	(*NamespaceUsage)(nil),             // 35: kvd.v1.NamespaceUsage
-	(*ListNamespacesRequest)(nil),      // 36: kvd.v1.ListNamespacesRequest
-	(*ListNamespacesResponse)(nil),     // 37: kvd.v1.ListNamespacesResponse
-	(*TransferLeaderRequest)(nil),      // 38: kvd.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),     // 39: kvd.v1.TransferLeaderResponse
-	(*Grant)(nil),                      // 40: kvd.v1.Grant
-	(*TokenInfo)(nil),                  // 41: kvd.v1.TokenInfo
-	(*CreateTokenRequest)(nil),         // 42: kvd.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),        // 43: kvd.v1.CreateTokenResponse
-	(*GrantAccountRequest)(nil),        // 44: kvd.v1.GrantAccountRequest
-	(*GrantAccountResponse)(nil),       // 45: kvd.v1.GrantAccountResponse
-	(*ListTokensRequest)(nil),          // 46: kvd.v1.ListTokensRequest
-	(*ListTokensResponse)(nil),         // 47: kvd.v1.ListTokensResponse
-	(*RevokeTokenRequest)(nil),         // 48: kvd.v1.RevokeTokenRequest
-	(*RevokeTokenResponse)(nil),        // 49: kvd.v1.RevokeTokenResponse
-	(*RotateKeysRequest)(nil),          // 50: kvd.v1.RotateKeysRequest
-	(*RotateKeysResponse)(nil),         // 51: kvd.v1.RotateKeysResponse
-	nil,                                // 52: kvd.v1.StatusResponse.SharedSettingsEntry
-	(*RDMAStatus_Client)(nil),          // 53: kvd.v1.RDMAStatus.Client
-	(*WriteDrive_Leftovers)(nil),       // 54: kvd.v1.WriteDrive.Leftovers
-	(Role)(0),                          // 55: kvd.v1.Role
-	(*Timeline)(nil),                   // 56: kvd.v1.Timeline
-	(*Member)(nil),                     // 57: kvd.v1.Member
-	(*ShardReplica)(nil),               // 58: kvd.v1.ShardReplica
-	(*StateStatus)(nil),                // 59: kvd.v1.StateStatus
-	(*NamespaceInfo)(nil),              // 60: kvd.v1.NamespaceInfo
-	(*Backlog)(nil),                    // 61: kvd.v1.Backlog
+	(*FindWrittenRequest)(nil),         // 14: kvd.v1.FindWrittenRequest
+	(*FindWrittenResponse)(nil),        // 15: kvd.v1.FindWrittenResponse
+	(*GetGatewayTimelineRequest)(nil),  // 16: kvd.v1.GetGatewayTimelineRequest
+	(*GetGatewayTimelineResponse)(nil), // 17: kvd.v1.GetGatewayTimelineResponse
+	(*StatusRequest)(nil),              // 18: kvd.v1.StatusRequest
+	(*StatusResponse)(nil),             // 19: kvd.v1.StatusResponse
+	(*RDMAStatus)(nil),                 // 20: kvd.v1.RDMAStatus
+	(*PairCounts)(nil),                 // 21: kvd.v1.PairCounts
+	(*OriginFault)(nil),                // 22: kvd.v1.OriginFault
+	(*CacheDrive)(nil),                 // 23: kvd.v1.CacheDrive
+	(*WriteDrive)(nil),                 // 24: kvd.v1.WriteDrive
+	(*ArenaStatus)(nil),                // 25: kvd.v1.ArenaStatus
+	(*CreateNamespaceRequest)(nil),     // 26: kvd.v1.CreateNamespaceRequest
+	(*CreateNamespaceResponse)(nil),    // 27: kvd.v1.CreateNamespaceResponse
+	(*UpdateNamespaceRequest)(nil),     // 28: kvd.v1.UpdateNamespaceRequest
+	(*UpdateNamespaceResponse)(nil),    // 29: kvd.v1.UpdateNamespaceResponse
+	(*DropNamespaceRequest)(nil),       // 30: kvd.v1.DropNamespaceRequest
+	(*DropNamespaceResponse)(nil),      // 31: kvd.v1.DropNamespaceResponse
+	(*RemoveGrantsRequest)(nil),        // 32: kvd.v1.RemoveGrantsRequest
+	(*RemoveGrantsResponse)(nil),       // 33: kvd.v1.RemoveGrantsResponse
+	(*EvictURLRequest)(nil),            // 34: kvd.v1.EvictURLRequest
+	(*EvictURLResponse)(nil),           // 35: kvd.v1.EvictURLResponse
+	(*FixedLimit)(nil),                 // 36: kvd.v1.FixedLimit
+	(*UsageRequest)(nil),               // 37: kvd.v1.UsageRequest
+	(*UsageResponse)(nil),              // 38: kvd.v1.UsageResponse
+	(*NamespaceUsage)(nil),             // 39: kvd.v1.NamespaceUsage
+	(*ListNamespacesRequest)(nil),      // 40: kvd.v1.ListNamespacesRequest
+	(*ListNamespacesResponse)(nil),     // 41: kvd.v1.ListNamespacesResponse
+	(*TransferLeaderRequest)(nil),      // 42: kvd.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),     // 43: kvd.v1.TransferLeaderResponse
+	(*Grant)(nil),                      // 44: kvd.v1.Grant
+	(*TokenInfo)(nil),                  // 45: kvd.v1.TokenInfo
+	(*CreateTokenRequest)(nil),         // 46: kvd.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),        // 47: kvd.v1.CreateTokenResponse
+	(*GrantAccountRequest)(nil),        // 48: kvd.v1.GrantAccountRequest
+	(*GrantAccountResponse)(nil),       // 49: kvd.v1.GrantAccountResponse
+	(*ListTokensRequest)(nil),          // 50: kvd.v1.ListTokensRequest
+	(*ListTokensResponse)(nil),         // 51: kvd.v1.ListTokensResponse
+	(*RevokeTokenRequest)(nil),         // 52: kvd.v1.RevokeTokenRequest
+	(*RevokeTokenResponse)(nil),        // 53: kvd.v1.RevokeTokenResponse
+	(*RotateKeysRequest)(nil),          // 54: kvd.v1.RotateKeysRequest
+	(*RotateKeysResponse)(nil),         // 55: kvd.v1.RotateKeysResponse
+	nil,                                // 56: kvd.v1.StatusResponse.SharedSettingsEntry
+	(*RDMAStatus_Client)(nil),          // 57: kvd.v1.RDMAStatus.Client
+	(*WriteDrive_Leftovers)(nil),       // 58: kvd.v1.WriteDrive.Leftovers
+	(Role)(0),                          // 59: kvd.v1.Role
+	(*Timeline)(nil),                   // 60: kvd.v1.Timeline
+	(*Member)(nil),                     // 61: kvd.v1.Member
+	(*ShardReplica)(nil),               // 62: kvd.v1.ShardReplica
+	(*StateStatus)(nil),                // 63: kvd.v1.StateStatus
+	(*NamespaceInfo)(nil),              // 64: kvd.v1.NamespaceInfo
+	(*Backlog)(nil),                    // 65: kvd.v1.Backlog
 }
 var file_kvd_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: kvd.v1.NodeRecord.state:type_name -> kvd.v1.NodeState
-	55, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
+	59, // 1: kvd.v1.NodeRecord.role:type_name -> kvd.v1.Role
 	3,  // 2: kvd.v1.NodeRecord.capacity:type_name -> kvd.v1.NodeCapacity
 	6,  // 3: kvd.v1.MembersResponse.members:type_name -> kvd.v1.MemberStatus
 	2,  // 4: kvd.v1.MemberStatus.node:type_name -> kvd.v1.NodeRecord
 	13, // 5: kvd.v1.RebalanceResponse.moves:type_name -> kvd.v1.PlannedMove
-	56, // 6: kvd.v1.GetGatewayTimelineResponse.timeline:type_name -> kvd.v1.Timeline
-	57, // 7: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
-	58, // 8: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
-	23, // 9: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
-	52, // 10: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
-	21, // 11: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
-	22, // 12: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
-	32, // 13: kvd.v1.StatusResponse.limits:type_name -> kvd.v1.FixedLimit
-	20, // 14: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
-	55, // 15: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
-	59, // 16: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
-	19, // 17: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
-	18, // 18: kvd.v1.StatusResponse.rdma:type_name -> kvd.v1.RDMAStatus
-	53, // 19: kvd.v1.RDMAStatus.clients:type_name -> kvd.v1.RDMAStatus.Client
-	54, // 20: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
-	60, // 21: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
-	60, // 22: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	60, // 6: kvd.v1.GetGatewayTimelineResponse.timeline:type_name -> kvd.v1.Timeline
+	61, // 7: kvd.v1.StatusResponse.members:type_name -> kvd.v1.Member
+	62, // 8: kvd.v1.StatusResponse.shards:type_name -> kvd.v1.ShardReplica
+	25, // 9: kvd.v1.StatusResponse.arena:type_name -> kvd.v1.ArenaStatus
+	56, // 10: kvd.v1.StatusResponse.shared_settings:type_name -> kvd.v1.StatusResponse.SharedSettingsEntry
+	23, // 11: kvd.v1.StatusResponse.cache_drives:type_name -> kvd.v1.CacheDrive
+	24, // 12: kvd.v1.StatusResponse.write_drives:type_name -> kvd.v1.WriteDrive
+	36, // 13: kvd.v1.StatusResponse.limits:type_name -> kvd.v1.FixedLimit
+	22, // 14: kvd.v1.StatusResponse.origin_faults:type_name -> kvd.v1.OriginFault
+	59, // 15: kvd.v1.StatusResponse.role:type_name -> kvd.v1.Role
+	63, // 16: kvd.v1.StatusResponse.state:type_name -> kvd.v1.StateStatus
+	21, // 17: kvd.v1.StatusResponse.pairs:type_name -> kvd.v1.PairCounts
+	20, // 18: kvd.v1.StatusResponse.rdma:type_name -> kvd.v1.RDMAStatus
+	57, // 19: kvd.v1.RDMAStatus.clients:type_name -> kvd.v1.RDMAStatus.Client
+	58, // 20: kvd.v1.WriteDrive.leftovers:type_name -> kvd.v1.WriteDrive.Leftovers
+	64, // 21: kvd.v1.CreateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
+	64, // 22: kvd.v1.UpdateNamespaceResponse.namespace:type_name -> kvd.v1.NamespaceInfo
 	1,  // 23: kvd.v1.FixedLimit.kind:type_name -> kvd.v1.FixedLimit.Kind
-	35, // 24: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
-	61, // 25: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
-	60, // 26: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
-	40, // 27: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
-	40, // 28: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
-	41, // 29: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
-	40, // 30: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
-	41, // 31: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
-	41, // 32: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
-	16, // 33: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
-	14, // 34: kvd.v1.Cluster.GetGatewayTimeline:input_type -> kvd.v1.GetGatewayTimelineRequest
-	24, // 35: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
-	36, // 36: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
-	26, // 37: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
-	28, // 38: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
-	30, // 39: kvd.v1.Cluster.EvictURL:input_type -> kvd.v1.EvictURLRequest
-	33, // 40: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
-	38, // 41: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
-	42, // 42: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
-	44, // 43: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
-	46, // 44: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
-	48, // 45: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
-	50, // 46: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
-	4,  // 47: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
-	7,  // 48: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
-	9,  // 49: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
-	11, // 50: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
-	17, // 51: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
-	15, // 52: kvd.v1.Cluster.GetGatewayTimeline:output_type -> kvd.v1.GetGatewayTimelineResponse
-	25, // 53: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
-	37, // 54: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
-	27, // 55: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
-	29, // 56: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
-	31, // 57: kvd.v1.Cluster.EvictURL:output_type -> kvd.v1.EvictURLResponse
-	34, // 58: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
-	39, // 59: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
-	43, // 60: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
-	45, // 61: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
-	47, // 62: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
-	49, // 63: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
-	51, // 64: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
-	5,  // 65: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
-	8,  // 66: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
-	10, // 67: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
-	12, // 68: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
-	51, // [51:69] is the sub-list for method output_type
-	33, // [33:51] is the sub-list for method input_type
+	39, // 24: kvd.v1.UsageResponse.namespaces:type_name -> kvd.v1.NamespaceUsage
+	65, // 25: kvd.v1.NamespaceUsage.backlog:type_name -> kvd.v1.Backlog
+	64, // 26: kvd.v1.ListNamespacesResponse.namespaces:type_name -> kvd.v1.NamespaceInfo
+	44, // 27: kvd.v1.TokenInfo.grants:type_name -> kvd.v1.Grant
+	44, // 28: kvd.v1.CreateTokenRequest.grants:type_name -> kvd.v1.Grant
+	45, // 29: kvd.v1.CreateTokenResponse.token:type_name -> kvd.v1.TokenInfo
+	44, // 30: kvd.v1.GrantAccountRequest.grants:type_name -> kvd.v1.Grant
+	45, // 31: kvd.v1.GrantAccountResponse.token:type_name -> kvd.v1.TokenInfo
+	45, // 32: kvd.v1.ListTokensResponse.tokens:type_name -> kvd.v1.TokenInfo
+	18, // 33: kvd.v1.Cluster.Status:input_type -> kvd.v1.StatusRequest
+	16, // 34: kvd.v1.Cluster.GetGatewayTimeline:input_type -> kvd.v1.GetGatewayTimelineRequest
+	14, // 35: kvd.v1.Cluster.FindWritten:input_type -> kvd.v1.FindWrittenRequest
+	26, // 36: kvd.v1.Cluster.CreateNamespace:input_type -> kvd.v1.CreateNamespaceRequest
+	40, // 37: kvd.v1.Cluster.ListNamespaces:input_type -> kvd.v1.ListNamespacesRequest
+	28, // 38: kvd.v1.Cluster.UpdateNamespace:input_type -> kvd.v1.UpdateNamespaceRequest
+	30, // 39: kvd.v1.Cluster.DropNamespace:input_type -> kvd.v1.DropNamespaceRequest
+	32, // 40: kvd.v1.Cluster.RemoveGrants:input_type -> kvd.v1.RemoveGrantsRequest
+	34, // 41: kvd.v1.Cluster.EvictURL:input_type -> kvd.v1.EvictURLRequest
+	37, // 42: kvd.v1.Cluster.Usage:input_type -> kvd.v1.UsageRequest
+	42, // 43: kvd.v1.Cluster.TransferLeader:input_type -> kvd.v1.TransferLeaderRequest
+	46, // 44: kvd.v1.Cluster.CreateToken:input_type -> kvd.v1.CreateTokenRequest
+	48, // 45: kvd.v1.Cluster.GrantAccount:input_type -> kvd.v1.GrantAccountRequest
+	50, // 46: kvd.v1.Cluster.ListTokens:input_type -> kvd.v1.ListTokensRequest
+	52, // 47: kvd.v1.Cluster.RevokeToken:input_type -> kvd.v1.RevokeTokenRequest
+	54, // 48: kvd.v1.Cluster.RotateKeys:input_type -> kvd.v1.RotateKeysRequest
+	4,  // 49: kvd.v1.Cluster.Members:input_type -> kvd.v1.MembersRequest
+	7,  // 50: kvd.v1.Cluster.Drain:input_type -> kvd.v1.DrainRequest
+	9,  // 51: kvd.v1.Cluster.Decommission:input_type -> kvd.v1.DecommissionRequest
+	11, // 52: kvd.v1.Cluster.Rebalance:input_type -> kvd.v1.RebalanceRequest
+	19, // 53: kvd.v1.Cluster.Status:output_type -> kvd.v1.StatusResponse
+	17, // 54: kvd.v1.Cluster.GetGatewayTimeline:output_type -> kvd.v1.GetGatewayTimelineResponse
+	15, // 55: kvd.v1.Cluster.FindWritten:output_type -> kvd.v1.FindWrittenResponse
+	27, // 56: kvd.v1.Cluster.CreateNamespace:output_type -> kvd.v1.CreateNamespaceResponse
+	41, // 57: kvd.v1.Cluster.ListNamespaces:output_type -> kvd.v1.ListNamespacesResponse
+	29, // 58: kvd.v1.Cluster.UpdateNamespace:output_type -> kvd.v1.UpdateNamespaceResponse
+	31, // 59: kvd.v1.Cluster.DropNamespace:output_type -> kvd.v1.DropNamespaceResponse
+	33, // 60: kvd.v1.Cluster.RemoveGrants:output_type -> kvd.v1.RemoveGrantsResponse
+	35, // 61: kvd.v1.Cluster.EvictURL:output_type -> kvd.v1.EvictURLResponse
+	38, // 62: kvd.v1.Cluster.Usage:output_type -> kvd.v1.UsageResponse
+	43, // 63: kvd.v1.Cluster.TransferLeader:output_type -> kvd.v1.TransferLeaderResponse
+	47, // 64: kvd.v1.Cluster.CreateToken:output_type -> kvd.v1.CreateTokenResponse
+	49, // 65: kvd.v1.Cluster.GrantAccount:output_type -> kvd.v1.GrantAccountResponse
+	51, // 66: kvd.v1.Cluster.ListTokens:output_type -> kvd.v1.ListTokensResponse
+	53, // 67: kvd.v1.Cluster.RevokeToken:output_type -> kvd.v1.RevokeTokenResponse
+	55, // 68: kvd.v1.Cluster.RotateKeys:output_type -> kvd.v1.RotateKeysResponse
+	5,  // 69: kvd.v1.Cluster.Members:output_type -> kvd.v1.MembersResponse
+	8,  // 70: kvd.v1.Cluster.Drain:output_type -> kvd.v1.DrainResponse
+	10, // 71: kvd.v1.Cluster.Decommission:output_type -> kvd.v1.DecommissionResponse
+	12, // 72: kvd.v1.Cluster.Rebalance:output_type -> kvd.v1.RebalanceResponse
+	53, // [53:73] is the sub-list for method output_type
+	33, // [33:53] is the sub-list for method input_type
 	33, // [33:33] is the sub-list for extension type_name
 	33, // [33:33] is the sub-list for extension extendee
 	0,  // [0:33] is the sub-list for field type_name
@@ -4164,14 +4376,14 @@ func file_kvd_v1_cluster_proto_init() {
 	file_kvd_v1_state_proto_init()
 	file_kvd_v1_writeback_proto_init()
 	file_kvd_v1_cluster_proto_msgTypes[4].OneofWrappers = []any{}
-	file_kvd_v1_cluster_proto_msgTypes[24].OneofWrappers = []any{}
+	file_kvd_v1_cluster_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_cluster_proto_rawDesc), len(file_kvd_v1_cluster_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   53,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

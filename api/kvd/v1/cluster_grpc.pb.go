@@ -21,10 +21,12 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Cluster_Status_FullMethodName             = "/kvd.v1.Cluster/Status"
 	Cluster_GetGatewayTimeline_FullMethodName = "/kvd.v1.Cluster/GetGatewayTimeline"
+	Cluster_FindWritten_FullMethodName        = "/kvd.v1.Cluster/FindWritten"
 	Cluster_CreateNamespace_FullMethodName    = "/kvd.v1.Cluster/CreateNamespace"
 	Cluster_ListNamespaces_FullMethodName     = "/kvd.v1.Cluster/ListNamespaces"
 	Cluster_UpdateNamespace_FullMethodName    = "/kvd.v1.Cluster/UpdateNamespace"
 	Cluster_DropNamespace_FullMethodName      = "/kvd.v1.Cluster/DropNamespace"
+	Cluster_RemoveGrants_FullMethodName       = "/kvd.v1.Cluster/RemoveGrants"
 	Cluster_EvictURL_FullMethodName           = "/kvd.v1.Cluster/EvictURL"
 	Cluster_Usage_FullMethodName              = "/kvd.v1.Cluster/Usage"
 	Cluster_TransferLeader_FullMethodName     = "/kvd.v1.Cluster/TransferLeader"
@@ -51,12 +53,17 @@ type ClusterClient interface {
 	// shared gateway has none until its first request. The timeline includes all acknowledged drops, unless
 	// the meta group has no quorum.
 	GetGatewayTimeline(ctx context.Context, in *GetGatewayTimelineRequest, opts ...grpc.CallOption) (*GetGatewayTimelineResponse, error)
+	// FindWritten reports whether the cluster has ever accepted a change under a prefix of a cache namespace.
+	FindWritten(ctx context.Context, in *FindWrittenRequest, opts ...grpc.CallOption) (*FindWrittenResponse, error)
 	CreateNamespace(ctx context.Context, in *CreateNamespaceRequest, opts ...grpc.CallOption) (*CreateNamespaceResponse, error)
 	ListNamespaces(ctx context.Context, in *ListNamespacesRequest, opts ...grpc.CallOption) (*ListNamespacesResponse, error)
 	// UpdateNamespace changes the settings that are present in the request.
 	UpdateNamespace(ctx context.Context, in *UpdateNamespaceRequest, opts ...grpc.CallOption) (*UpdateNamespaceResponse, error)
 	// DropNamespace removes a namespace. Nodes delete its data in the background. It is idempotent.
 	DropNamespace(ctx context.Context, in *DropNamespaceRequest, opts ...grpc.CallOption) (*DropNamespaceResponse, error)
+	// RemoveGrants removes all grants on the name of a namespace that the caller is about to drop. It refuses if
+	// DropNamespace would refuse the same request. It is idempotent.
+	RemoveGrants(ctx context.Context, in *RemoveGrantsRequest, opts ...grpc.CallOption) (*RemoveGrantsResponse, error)
 	// EvictURL empties the caches of the namespaces that overlap a URL, on all nodes. It is idempotent.
 	EvictURL(ctx context.Context, in *EvictURLRequest, opts ...grpc.CallOption) (*EvictURLResponse, error)
 	// Usage returns this node's share of the usage of each namespace.
@@ -112,6 +119,16 @@ func (c *clusterClient) GetGatewayTimeline(ctx context.Context, in *GetGatewayTi
 	return out, nil
 }
 
+func (c *clusterClient) FindWritten(ctx context.Context, in *FindWrittenRequest, opts ...grpc.CallOption) (*FindWrittenResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FindWrittenResponse)
+	err := c.cc.Invoke(ctx, Cluster_FindWritten_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) CreateNamespace(ctx context.Context, in *CreateNamespaceRequest, opts ...grpc.CallOption) (*CreateNamespaceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CreateNamespaceResponse)
@@ -146,6 +163,16 @@ func (c *clusterClient) DropNamespace(ctx context.Context, in *DropNamespaceRequ
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DropNamespaceResponse)
 	err := c.cc.Invoke(ctx, Cluster_DropNamespace_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) RemoveGrants(ctx context.Context, in *RemoveGrantsRequest, opts ...grpc.CallOption) (*RemoveGrantsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RemoveGrantsResponse)
+	err := c.cc.Invoke(ctx, Cluster_RemoveGrants_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -284,12 +311,17 @@ type ClusterServer interface {
 	// shared gateway has none until its first request. The timeline includes all acknowledged drops, unless
 	// the meta group has no quorum.
 	GetGatewayTimeline(context.Context, *GetGatewayTimelineRequest) (*GetGatewayTimelineResponse, error)
+	// FindWritten reports whether the cluster has ever accepted a change under a prefix of a cache namespace.
+	FindWritten(context.Context, *FindWrittenRequest) (*FindWrittenResponse, error)
 	CreateNamespace(context.Context, *CreateNamespaceRequest) (*CreateNamespaceResponse, error)
 	ListNamespaces(context.Context, *ListNamespacesRequest) (*ListNamespacesResponse, error)
 	// UpdateNamespace changes the settings that are present in the request.
 	UpdateNamespace(context.Context, *UpdateNamespaceRequest) (*UpdateNamespaceResponse, error)
 	// DropNamespace removes a namespace. Nodes delete its data in the background. It is idempotent.
 	DropNamespace(context.Context, *DropNamespaceRequest) (*DropNamespaceResponse, error)
+	// RemoveGrants removes all grants on the name of a namespace that the caller is about to drop. It refuses if
+	// DropNamespace would refuse the same request. It is idempotent.
+	RemoveGrants(context.Context, *RemoveGrantsRequest) (*RemoveGrantsResponse, error)
 	// EvictURL empties the caches of the namespaces that overlap a URL, on all nodes. It is idempotent.
 	EvictURL(context.Context, *EvictURLRequest) (*EvictURLResponse, error)
 	// Usage returns this node's share of the usage of each namespace.
@@ -331,6 +363,9 @@ func (UnimplementedClusterServer) Status(context.Context, *StatusRequest) (*Stat
 func (UnimplementedClusterServer) GetGatewayTimeline(context.Context, *GetGatewayTimelineRequest) (*GetGatewayTimelineResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetGatewayTimeline not implemented")
 }
+func (UnimplementedClusterServer) FindWritten(context.Context, *FindWrittenRequest) (*FindWrittenResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FindWritten not implemented")
+}
 func (UnimplementedClusterServer) CreateNamespace(context.Context, *CreateNamespaceRequest) (*CreateNamespaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateNamespace not implemented")
 }
@@ -342,6 +377,9 @@ func (UnimplementedClusterServer) UpdateNamespace(context.Context, *UpdateNamesp
 }
 func (UnimplementedClusterServer) DropNamespace(context.Context, *DropNamespaceRequest) (*DropNamespaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DropNamespace not implemented")
+}
+func (UnimplementedClusterServer) RemoveGrants(context.Context, *RemoveGrantsRequest) (*RemoveGrantsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RemoveGrants not implemented")
 }
 func (UnimplementedClusterServer) EvictURL(context.Context, *EvictURLRequest) (*EvictURLResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method EvictURL not implemented")
@@ -436,6 +474,24 @@ func _Cluster_GetGatewayTimeline_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_FindWritten_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FindWrittenRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).FindWritten(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_FindWritten_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).FindWritten(ctx, req.(*FindWrittenRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_CreateNamespace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CreateNamespaceRequest)
 	if err := dec(in); err != nil {
@@ -504,6 +560,24 @@ func _Cluster_DropNamespace_Handler(srv interface{}, ctx context.Context, dec fu
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ClusterServer).DropNamespace(ctx, req.(*DropNamespaceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_RemoveGrants_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RemoveGrantsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).RemoveGrants(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_RemoveGrants_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).RemoveGrants(ctx, req.(*RemoveGrantsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -740,6 +814,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Cluster_GetGatewayTimeline_Handler,
 		},
 		{
+			MethodName: "FindWritten",
+			Handler:    _Cluster_FindWritten_Handler,
+		},
+		{
 			MethodName: "CreateNamespace",
 			Handler:    _Cluster_CreateNamespace_Handler,
 		},
@@ -754,6 +832,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DropNamespace",
 			Handler:    _Cluster_DropNamespace_Handler,
+		},
+		{
+			MethodName: "RemoveGrants",
+			Handler:    _Cluster_RemoveGrants_Handler,
 		},
 		{
 			MethodName: "EvictURL",

@@ -21,6 +21,57 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// IncrementMetadata says what an increment does with the user metadata of a key that exists. Only the entries
+// of a migrated log have a value other than the default. See package migrate.
+type IncrementMetadata int32
+
+const (
+	IncrementMetadata_INCREMENT_METADATA_REPLACE IncrementMetadata = 0 // With the metadata of the put.
+	IncrementMetadata_INCREMENT_METADATA_KEEP    IncrementMetadata = 1
+	IncrementMetadata_INCREMENT_METADATA_DROP    IncrementMetadata = 2
+)
+
+// Enum value maps for IncrementMetadata.
+var (
+	IncrementMetadata_name = map[int32]string{
+		0: "INCREMENT_METADATA_REPLACE",
+		1: "INCREMENT_METADATA_KEEP",
+		2: "INCREMENT_METADATA_DROP",
+	}
+	IncrementMetadata_value = map[string]int32{
+		"INCREMENT_METADATA_REPLACE": 0,
+		"INCREMENT_METADATA_KEEP":    1,
+		"INCREMENT_METADATA_DROP":    2,
+	}
+)
+
+func (x IncrementMetadata) Enum() *IncrementMetadata {
+	p := new(IncrementMetadata)
+	*p = x
+	return p
+}
+
+func (x IncrementMetadata) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (IncrementMetadata) Descriptor() protoreflect.EnumDescriptor {
+	return file_kvd_v1_log_proto_enumTypes[0].Descriptor()
+}
+
+func (IncrementMetadata) Type() protoreflect.EnumType {
+	return &file_kvd_v1_log_proto_enumTypes[0]
+}
+
+func (x IncrementMetadata) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use IncrementMetadata.Descriptor instead.
+func (IncrementMetadata) EnumDescriptor() ([]byte, []int) {
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{0}
+}
+
 // Command is the payload of a normal Raft log entry. Applying it must be deterministic, so it
 // carries every input that could differ between replicas, such as the time and namespace settings.
 type Command struct {
@@ -49,6 +100,8 @@ type Command struct {
 	//	*Command_Node
 	//	*Command_Shard
 	//	*Command_State
+	//	*Command_Upgrade
+	//	*Command_Remember
 	Op            isCommand_Op `protobuf_oneof:"op"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -267,6 +320,24 @@ func (x *Command) GetState() *StateOp {
 	return nil
 }
 
+func (x *Command) GetUpgrade() *UpgradeOp {
+	if x != nil {
+		if x, ok := x.Op.(*Command_Upgrade); ok {
+			return x.Upgrade
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetRemember() *WrittenDirs {
+	if x != nil {
+		if x, ok := x.Op.(*Command_Remember); ok {
+			return x.Remember
+		}
+	}
+	return nil
+}
+
 type isCommand_Op interface {
 	isCommand_Op()
 }
@@ -343,6 +414,14 @@ type Command_State struct {
 	State *StateOp `protobuf:"bytes,17,opt,name=state,proto3,oneof"` // Meta group only.
 }
 
+type Command_Upgrade struct {
+	Upgrade *UpgradeOp `protobuf:"bytes,18,opt,name=upgrade,proto3,oneof"` // Meta group only.
+}
+
+type Command_Remember struct {
+	Remember *WrittenDirs `protobuf:"bytes,19,opt,name=remember,proto3,oneof"` // Meta group only. Has format 1.
+}
+
 func (*Command_Put) isCommand_Op() {}
 
 func (*Command_Delete) isCommand_Op() {}
@@ -379,27 +458,32 @@ func (*Command_Shard) isCommand_Op() {}
 
 func (*Command_State) isCommand_Op() {}
 
+func (*Command_Upgrade) isCommand_Op() {}
+
+func (*Command_Remember) isCommand_Op() {}
+
 type PutOp struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId    uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Key            []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Value          []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
-	Precondition   *Precondition          `protobuf:"bytes,4,opt,name=precondition,proto3" json:"precondition,omitempty"`
-	ExpiresUnixMs  int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
-	Writer         *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
-	Immutable      bool                   `protobuf:"varint,7,opt,name=immutable,proto3" json:"immutable,omitempty"`                                    // Whether the namespace is immutable.
-	Owner          string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`                                             // Identifies the calling client, and must match the writer's owner.
-	Attributes     []byte                 `protobuf:"bytes,9,opt,name=attributes,proto3" json:"attributes,omitempty"`                                   // See layout.Attributes.
-	ModifiedUnixMs int64                  `protobuf:"varint,10,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means Command.leader_unix_ms.
-	Arrival        *Arrival               `protobuf:"bytes,11,opt,name=arrival,proto3" json:"arrival,omitempty"`                                        // Set for a layout.WriteBackKey.
-	SourceKey      []byte                 `protobuf:"bytes,12,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`                   // See PutRequest.source_key.
-	Evictable      bool                   `protobuf:"varint,13,opt,name=evictable,proto3" json:"evictable,omitempty"`                                   // Whether the namespace evicts.
-	Increment      *Increment             `protobuf:"bytes,18,opt,name=increment,proto3" json:"increment,omitempty"`                                    // See PutRequest.increment.
-	Log            bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
-	Manifest       bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                                     // The value is an encoded layout.Manifest.
-	LockedAt       uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`                     // See PutRequest.locked_at.
-	ReservedBy     uint64                 `protobuf:"varint,41,opt,name=reserved_by,json=reservedBy,proto3" json:"reserved_by,omitempty"`               // See PutRequest.reserved_by.
-	Source         *CopySource            `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`                                          // See PutRequest.source.
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId       uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Key               []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Value             []byte                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
+	Precondition      *Precondition          `protobuf:"bytes,4,opt,name=precondition,proto3" json:"precondition,omitempty"`
+	ExpiresUnixMs     int64                  `protobuf:"varint,5,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"` // Zero means no expiry.
+	Writer            *WriterStamp           `protobuf:"bytes,6,opt,name=writer,proto3" json:"writer,omitempty"`
+	Immutable         bool                   `protobuf:"varint,7,opt,name=immutable,proto3" json:"immutable,omitempty"`                                    // Whether the namespace is immutable.
+	Owner             string                 `protobuf:"bytes,8,opt,name=owner,proto3" json:"owner,omitempty"`                                             // Identifies the calling client, and must match the writer's owner.
+	Attributes        []byte                 `protobuf:"bytes,9,opt,name=attributes,proto3" json:"attributes,omitempty"`                                   // See layout.Attributes.
+	ModifiedUnixMs    int64                  `protobuf:"varint,10,opt,name=modified_unix_ms,json=modifiedUnixMs,proto3" json:"modified_unix_ms,omitempty"` // Zero means Command.leader_unix_ms.
+	Arrival           *Arrival               `protobuf:"bytes,11,opt,name=arrival,proto3" json:"arrival,omitempty"`                                        // Set for a layout.WriteBackKey.
+	SourceKey         []byte                 `protobuf:"bytes,12,opt,name=source_key,json=sourceKey,proto3" json:"source_key,omitempty"`                   // See PutRequest.source_key.
+	Evictable         bool                   `protobuf:"varint,13,opt,name=evictable,proto3" json:"evictable,omitempty"`                                   // Whether the namespace evicts.
+	Increment         *Increment             `protobuf:"bytes,18,opt,name=increment,proto3" json:"increment,omitempty"`                                    // See PutRequest.increment.
+	Log               bool                   `protobuf:"varint,19,opt,name=log,proto3" json:"log,omitempty"`                                               // See PutRequest.log.
+	IncrementMetadata IncrementMetadata      `protobuf:"varint,20,opt,name=increment_metadata,json=incrementMetadata,proto3,enum=kvd.v1.IncrementMetadata" json:"increment_metadata,omitempty"`
+	Manifest          bool                   `protobuf:"varint,30,opt,name=manifest,proto3" json:"manifest,omitempty"`                       // The value is an encoded layout.Manifest.
+	LockedAt          uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"`       // See PutRequest.locked_at.
+	ReservedBy        uint64                 `protobuf:"varint,41,opt,name=reserved_by,json=reservedBy,proto3" json:"reserved_by,omitempty"` // See PutRequest.reserved_by.
+	Source            *CopySource            `protobuf:"bytes,50,opt,name=source,proto3" json:"source,omitempty"`                            // See PutRequest.source.
 	// For a layout.WriteBackKey. The put has no effect if a later rollback has fenced its directory.
 	LastRollback  uint64 `protobuf:"varint,60,opt,name=last_rollback,json=lastRollback,proto3" json:"last_rollback,omitempty"`
 	Gateway       bool   `protobuf:"varint,80,opt,name=gateway,proto3" json:"gateway,omitempty"`           // See Timeline.gateway.
@@ -544,6 +628,13 @@ func (x *PutOp) GetLog() bool {
 		return x.Log
 	}
 	return false
+}
+
+func (x *PutOp) GetIncrementMetadata() IncrementMetadata {
+	if x != nil {
+		return x.IncrementMetadata
+	}
+	return IncrementMetadata_INCREMENT_METADATA_REPLACE
 }
 
 func (x *PutOp) GetManifest() bool {
@@ -1008,15 +1099,17 @@ func (x *ExpireOp) GetEvict() bool {
 	return false
 }
 
-// NamespaceOp changes the set of namespaces. Exactly one field is set.
+// NamespaceOp changes the set of namespaces. Exactly one field is set, apart from unrecorded.
 type NamespaceOp struct {
-	state         protoimpl.MessageState  `protogen:"open.v1"`
-	Create        *NamespaceInfo          `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
-	Update        *UpdateNamespaceRequest `protobuf:"bytes,2,opt,name=update,proto3" json:"update,omitempty"`
-	Drop          uint32                  `protobuf:"varint,3,opt,name=drop,proto3" json:"drop,omitempty"` // Namespace ID.
-	ShardLoss     *ShardLoss              `protobuf:"bytes,4,opt,name=shard_loss,json=shardLoss,proto3" json:"shard_loss,omitempty"`
-	Ownership     *OwnershipOp            `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"`
-	Collection    *CollectionOp           `protobuf:"bytes,91,opt,name=collection,proto3" json:"collection,omitempty"`
+	state      protoimpl.MessageState  `protogen:"open.v1"`
+	Create     *NamespaceInfo          `protobuf:"bytes,1,opt,name=create,proto3" json:"create,omitempty"` // The ID is assigned when the entry is applied.
+	Update     *UpdateNamespaceRequest `protobuf:"bytes,2,opt,name=update,proto3" json:"update,omitempty"`
+	Drop       uint32                  `protobuf:"varint,3,opt,name=drop,proto3" json:"drop,omitempty"` // Namespace ID.
+	ShardLoss  *ShardLoss              `protobuf:"bytes,4,opt,name=shard_loss,json=shardLoss,proto3" json:"shard_loss,omitempty"`
+	Ownership  *OwnershipOp            `protobuf:"bytes,90,opt,name=ownership,proto3" json:"ownership,omitempty"`
+	Collection *CollectionOp           `protobuf:"bytes,91,opt,name=collection,proto3" json:"collection,omitempty"`
+	// A drop is not added to the NamespaceDrops. Only the entries of a migrated log have this. See package migrate.
+	Unrecorded    bool `protobuf:"varint,5,opt,name=unrecorded,proto3" json:"unrecorded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1091,6 +1184,13 @@ func (x *NamespaceOp) GetCollection() *CollectionOp {
 		return x.Collection
 	}
 	return nil
+}
+
+func (x *NamespaceOp) GetUnrecorded() bool {
+	if x != nil {
+		return x.Unrecorded
+	}
+	return false
 }
 
 // ShardLoss sets possible_loss in the writable namespaces whose upload queues are in some shards.
@@ -1541,6 +1641,52 @@ func (*NodeOp_StateChange) isNodeOp_Change() {}
 
 func (*NodeOp_Forget) isNodeOp_Change() {}
 
+// UpgradeOp lets all groups use entries up to the Command.format of this one. It has no effect if the cluster has
+// a server that it does not list.
+type UpgradeOp struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Servers       []uint64               `protobuf:"varint,1,rep,packed,name=servers,proto3" json:"servers,omitempty"` // Those that have said that they apply the format.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpgradeOp) Reset() {
+	*x = UpgradeOp{}
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpgradeOp) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpgradeOp) ProtoMessage() {}
+
+func (x *UpgradeOp) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpgradeOp.ProtoReflect.Descriptor instead.
+func (*UpgradeOp) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *UpgradeOp) GetServers() []uint64 {
+	if x != nil {
+		return x.Servers
+	}
+	return nil
+}
+
 // NodeStateChange sets a node's membership state.
 type NodeStateChange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1555,7 +1701,7 @@ type NodeStateChange struct {
 
 func (x *NodeStateChange) Reset() {
 	*x = NodeStateChange{}
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1567,7 +1713,7 @@ func (x *NodeStateChange) String() string {
 func (*NodeStateChange) ProtoMessage() {}
 
 func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[14]
+	mi := &file_kvd_v1_log_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1580,7 +1726,7 @@ func (x *NodeStateChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStateChange.ProtoReflect.Descriptor instead.
 func (*NodeStateChange) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *NodeStateChange) GetNodeId() uint64 {
@@ -1630,7 +1776,7 @@ type ShardOp struct {
 
 func (x *ShardOp) Reset() {
 	*x = ShardOp{}
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1642,7 +1788,7 @@ func (x *ShardOp) String() string {
 func (*ShardOp) ProtoMessage() {}
 
 func (x *ShardOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[15]
+	mi := &file_kvd_v1_log_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1655,7 +1801,7 @@ func (x *ShardOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardOp.ProtoReflect.Descriptor instead.
 func (*ShardOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ShardOp) GetPlacements() []*DesiredPlacement {
@@ -1683,7 +1829,7 @@ type DesiredPlacement struct {
 
 func (x *DesiredPlacement) Reset() {
 	*x = DesiredPlacement{}
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1695,7 +1841,7 @@ func (x *DesiredPlacement) String() string {
 func (*DesiredPlacement) ProtoMessage() {}
 
 func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[16]
+	mi := &file_kvd_v1_log_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1708,7 +1854,7 @@ func (x *DesiredPlacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DesiredPlacement.ProtoReflect.Descriptor instead.
 func (*DesiredPlacement) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DesiredPlacement) GetShard() uint32 {
@@ -1739,7 +1885,7 @@ type ShardReport struct {
 
 func (x *ShardReport) Reset() {
 	*x = ShardReport{}
-	mi := &file_kvd_v1_log_proto_msgTypes[17]
+	mi := &file_kvd_v1_log_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1751,7 +1897,7 @@ func (x *ShardReport) String() string {
 func (*ShardReport) ProtoMessage() {}
 
 func (x *ShardReport) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[17]
+	mi := &file_kvd_v1_log_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1764,7 +1910,7 @@ func (x *ShardReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardReport.ProtoReflect.Descriptor instead.
 func (*ShardReport) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ShardReport) GetShard() uint32 {
@@ -1813,7 +1959,7 @@ type ShardRecord struct {
 
 func (x *ShardRecord) Reset() {
 	*x = ShardRecord{}
-	mi := &file_kvd_v1_log_proto_msgTypes[18]
+	mi := &file_kvd_v1_log_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1825,7 +1971,7 @@ func (x *ShardRecord) String() string {
 func (*ShardRecord) ProtoMessage() {}
 
 func (x *ShardRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[18]
+	mi := &file_kvd_v1_log_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1838,7 +1984,7 @@ func (x *ShardRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRecord.ProtoReflect.Descriptor instead.
 func (*ShardRecord) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_log_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_log_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ShardRecord) GetDesired() *DesiredPlacement {
@@ -1866,7 +2012,7 @@ type ExpireOp_Key struct {
 
 func (x *ExpireOp_Key) Reset() {
 	*x = ExpireOp_Key{}
-	mi := &file_kvd_v1_log_proto_msgTypes[19]
+	mi := &file_kvd_v1_log_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1878,7 +2024,7 @@ func (x *ExpireOp_Key) String() string {
 func (*ExpireOp_Key) ProtoMessage() {}
 
 func (x *ExpireOp_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_log_proto_msgTypes[19]
+	mi := &file_kvd_v1_log_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1919,7 +2065,7 @@ var File_kvd_v1_log_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_log_proto_rawDesc = "" +
 	"\n" +
-	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x11kvd/v1/blob.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cleanup.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xfe\x06\n" +
+	"\x10kvd/v1/log.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x11kvd/v1/blob.proto\x1a\x14kvd/v1/catalog.proto\x1a\x14kvd/v1/cleanup.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x11kvd/v1/lock.proto\x1a\x16kvd/v1/ownership.proto\x1a\x12kvd/v1/piece.proto\x1a\x12kvd/v1/state.proto\x1a\x16kvd/v1/writeback.proto\"\xe0\a\n" +
 	"\aCommand\x12$\n" +
 	"\x0eleader_unix_ms\x18\x01 \x01(\x03R\fleaderUnixMs\x12\x16\n" +
 	"\x06format\x18\n" +
@@ -1943,8 +2089,10 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x05token\x18\a \x01(\v2\x0f.kvd.v1.TokenOpH\x00R\x05token\x12$\n" +
 	"\x04node\x18\b \x01(\v2\x0e.kvd.v1.NodeOpH\x00R\x04node\x12'\n" +
 	"\x05shard\x18\t \x01(\v2\x0f.kvd.v1.ShardOpH\x00R\x05shard\x12'\n" +
-	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05stateB\x04\n" +
-	"\x02op\"\xc9\x06\n" +
+	"\x05state\x18\x11 \x01(\v2\x0f.kvd.v1.StateOpH\x00R\x05state\x12-\n" +
+	"\aupgrade\x18\x12 \x01(\v2\x11.kvd.v1.UpgradeOpH\x00R\aupgrade\x121\n" +
+	"\bremember\x18\x13 \x01(\v2\x13.kvd.v1.WrittenDirsH\x00R\brememberB\x04\n" +
+	"\x02op\"\x93\a\n" +
 	"\x05PutOp\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x14\n" +
@@ -1964,7 +2112,8 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"source_key\x18\f \x01(\fR\tsourceKey\x12\x1c\n" +
 	"\tevictable\x18\r \x01(\bR\tevictable\x12/\n" +
 	"\tincrement\x18\x12 \x01(\v2\x11.kvd.v1.IncrementR\tincrement\x12\x10\n" +
-	"\x03log\x18\x13 \x01(\bR\x03log\x12\x1a\n" +
+	"\x03log\x18\x13 \x01(\bR\x03log\x12H\n" +
+	"\x12increment_metadata\x18\x14 \x01(\x0e2\x19.kvd.v1.IncrementMetadataR\x11incrementMetadata\x12\x1a\n" +
 	"\bmanifest\x18\x1e \x01(\bR\bmanifest\x12\x1b\n" +
 	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12\x1f\n" +
 	"\vreserved_by\x18) \x01(\x04R\n" +
@@ -2012,7 +2161,7 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x03Key\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\"\xa3\x02\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"\xc3\x02\n" +
 	"\vNamespaceOp\x12-\n" +
 	"\x06create\x18\x01 \x01(\v2\x15.kvd.v1.NamespaceInfoR\x06create\x126\n" +
 	"\x06update\x18\x02 \x01(\v2\x1e.kvd.v1.UpdateNamespaceRequestR\x06update\x12\x12\n" +
@@ -2022,7 +2171,10 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\townership\x18Z \x01(\v2\x13.kvd.v1.OwnershipOpR\townership\x124\n" +
 	"\n" +
 	"collection\x18[ \x01(\v2\x14.kvd.v1.CollectionOpR\n" +
-	"collection\"w\n" +
+	"collection\x12\x1e\n" +
+	"\n" +
+	"unrecorded\x18\x05 \x01(\bR\n" +
+	"unrecorded\"w\n" +
 	"\tShardLoss\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\x12\x14\n" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x1b\n" +
@@ -2054,7 +2206,9 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\x06update\x18\x02 \x01(\v2\x12.kvd.v1.NodeRecordH\x00R\x06update\x12<\n" +
 	"\fstate_change\x18\x03 \x01(\v2\x17.kvd.v1.NodeStateChangeH\x00R\vstateChange\x12\x18\n" +
 	"\x06forget\x18\x04 \x01(\x04H\x00R\x06forgetB\b\n" +
-	"\x06change\"\xa9\x01\n" +
+	"\x06change\"%\n" +
+	"\tUpgradeOp\x12\x18\n" +
+	"\aservers\x18\x01 \x03(\x04R\aservers\"\xa9\x01\n" +
 	"\x0fNodeStateChange\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12!\n" +
 	"\x02to\x18\x02 \x01(\x0e2\x11.kvd.v1.NodeStateR\x02to\x12!\n" +
@@ -2078,7 +2232,11 @@ const file_kvd_v1_log_proto_rawDesc = "" +
 	"\blearners\x18\x05 \x03(\x04R\blearners\"n\n" +
 	"\vShardRecord\x122\n" +
 	"\adesired\x18\x01 \x01(\v2\x18.kvd.v1.DesiredPlacementR\adesired\x12+\n" +
-	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06reportB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x06report\x18\x02 \x01(\v2\x13.kvd.v1.ShardReportR\x06report*m\n" +
+	"\x11IncrementMetadata\x12\x1e\n" +
+	"\x1aINCREMENT_METADATA_REPLACE\x10\x00\x12\x1b\n" +
+	"\x17INCREMENT_METADATA_KEEP\x10\x01\x12\x1b\n" +
+	"\x17INCREMENT_METADATA_DROP\x10\x02B(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_log_proto_rawDescOnce sync.Once
@@ -2092,109 +2250,116 @@ func file_kvd_v1_log_proto_rawDescGZIP() []byte {
 	return file_kvd_v1_log_proto_rawDescData
 }
 
-var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_kvd_v1_log_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_kvd_v1_log_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_kvd_v1_log_proto_goTypes = []any{
-	(*Command)(nil),                // 0: kvd.v1.Command
-	(*PutOp)(nil),                  // 1: kvd.v1.PutOp
-	(*DeleteOp)(nil),               // 2: kvd.v1.DeleteOp
-	(*BatchOp)(nil),                // 3: kvd.v1.BatchOp
-	(*DeletePageOp)(nil),           // 4: kvd.v1.DeletePageOp
-	(*PrepareHashOp)(nil),          // 5: kvd.v1.PrepareHashOp
-	(*ExpireOp)(nil),               // 6: kvd.v1.ExpireOp
-	(*NamespaceOp)(nil),            // 7: kvd.v1.NamespaceOp
-	(*ShardLoss)(nil),              // 8: kvd.v1.ShardLoss
-	(*StateOp)(nil),                // 9: kvd.v1.StateOp
-	(*TokenOp)(nil),                // 10: kvd.v1.TokenOp
-	(*TokenRecord)(nil),            // 11: kvd.v1.TokenRecord
-	(*TokenExpiry)(nil),            // 12: kvd.v1.TokenExpiry
-	(*NodeOp)(nil),                 // 13: kvd.v1.NodeOp
-	(*NodeStateChange)(nil),        // 14: kvd.v1.NodeStateChange
-	(*ShardOp)(nil),                // 15: kvd.v1.ShardOp
-	(*DesiredPlacement)(nil),       // 16: kvd.v1.DesiredPlacement
-	(*ShardReport)(nil),            // 17: kvd.v1.ShardReport
-	(*ShardRecord)(nil),            // 18: kvd.v1.ShardRecord
-	(*ExpireOp_Key)(nil),           // 19: kvd.v1.ExpireOp.Key
-	(*CatalogOp)(nil),              // 20: kvd.v1.CatalogOp
-	(*BlobOp)(nil),                 // 21: kvd.v1.BlobOp
-	(*SweepOp)(nil),                // 22: kvd.v1.SweepOp
-	(*WriteBackOp)(nil),            // 23: kvd.v1.WriteBackOp
-	(*LockOp)(nil),                 // 24: kvd.v1.LockOp
-	(*ExpireLeasesOp)(nil),         // 25: kvd.v1.ExpireLeasesOp
-	(*PieceOp)(nil),                // 26: kvd.v1.PieceOp
-	(*Precondition)(nil),           // 27: kvd.v1.Precondition
-	(*WriterStamp)(nil),            // 28: kvd.v1.WriterStamp
-	(*Arrival)(nil),                // 29: kvd.v1.Arrival
-	(*Increment)(nil),              // 30: kvd.v1.Increment
-	(*CopySource)(nil),             // 31: kvd.v1.CopySource
-	(*NamespaceInfo)(nil),          // 32: kvd.v1.NamespaceInfo
-	(*UpdateNamespaceRequest)(nil), // 33: kvd.v1.UpdateNamespaceRequest
-	(*OwnershipOp)(nil),            // 34: kvd.v1.OwnershipOp
-	(*CollectionOp)(nil),           // 35: kvd.v1.CollectionOp
-	(*StateLease)(nil),             // 36: kvd.v1.StateLease
-	(*NamespaceDrops)(nil),         // 37: kvd.v1.NamespaceDrops
-	(*GrantAccountRequest)(nil),    // 38: kvd.v1.GrantAccountRequest
-	(*TokenInfo)(nil),              // 39: kvd.v1.TokenInfo
-	(*NodeRecord)(nil),             // 40: kvd.v1.NodeRecord
-	(NodeState)(0),                 // 41: kvd.v1.NodeState
+	(IncrementMetadata)(0),         // 0: kvd.v1.IncrementMetadata
+	(*Command)(nil),                // 1: kvd.v1.Command
+	(*PutOp)(nil),                  // 2: kvd.v1.PutOp
+	(*DeleteOp)(nil),               // 3: kvd.v1.DeleteOp
+	(*BatchOp)(nil),                // 4: kvd.v1.BatchOp
+	(*DeletePageOp)(nil),           // 5: kvd.v1.DeletePageOp
+	(*PrepareHashOp)(nil),          // 6: kvd.v1.PrepareHashOp
+	(*ExpireOp)(nil),               // 7: kvd.v1.ExpireOp
+	(*NamespaceOp)(nil),            // 8: kvd.v1.NamespaceOp
+	(*ShardLoss)(nil),              // 9: kvd.v1.ShardLoss
+	(*StateOp)(nil),                // 10: kvd.v1.StateOp
+	(*TokenOp)(nil),                // 11: kvd.v1.TokenOp
+	(*TokenRecord)(nil),            // 12: kvd.v1.TokenRecord
+	(*TokenExpiry)(nil),            // 13: kvd.v1.TokenExpiry
+	(*NodeOp)(nil),                 // 14: kvd.v1.NodeOp
+	(*UpgradeOp)(nil),              // 15: kvd.v1.UpgradeOp
+	(*NodeStateChange)(nil),        // 16: kvd.v1.NodeStateChange
+	(*ShardOp)(nil),                // 17: kvd.v1.ShardOp
+	(*DesiredPlacement)(nil),       // 18: kvd.v1.DesiredPlacement
+	(*ShardReport)(nil),            // 19: kvd.v1.ShardReport
+	(*ShardRecord)(nil),            // 20: kvd.v1.ShardRecord
+	(*ExpireOp_Key)(nil),           // 21: kvd.v1.ExpireOp.Key
+	(*CatalogOp)(nil),              // 22: kvd.v1.CatalogOp
+	(*BlobOp)(nil),                 // 23: kvd.v1.BlobOp
+	(*SweepOp)(nil),                // 24: kvd.v1.SweepOp
+	(*WriteBackOp)(nil),            // 25: kvd.v1.WriteBackOp
+	(*LockOp)(nil),                 // 26: kvd.v1.LockOp
+	(*ExpireLeasesOp)(nil),         // 27: kvd.v1.ExpireLeasesOp
+	(*PieceOp)(nil),                // 28: kvd.v1.PieceOp
+	(*WrittenDirs)(nil),            // 29: kvd.v1.WrittenDirs
+	(*Precondition)(nil),           // 30: kvd.v1.Precondition
+	(*WriterStamp)(nil),            // 31: kvd.v1.WriterStamp
+	(*Arrival)(nil),                // 32: kvd.v1.Arrival
+	(*Increment)(nil),              // 33: kvd.v1.Increment
+	(*CopySource)(nil),             // 34: kvd.v1.CopySource
+	(*NamespaceInfo)(nil),          // 35: kvd.v1.NamespaceInfo
+	(*UpdateNamespaceRequest)(nil), // 36: kvd.v1.UpdateNamespaceRequest
+	(*OwnershipOp)(nil),            // 37: kvd.v1.OwnershipOp
+	(*CollectionOp)(nil),           // 38: kvd.v1.CollectionOp
+	(*StateLease)(nil),             // 39: kvd.v1.StateLease
+	(*NamespaceDrops)(nil),         // 40: kvd.v1.NamespaceDrops
+	(*GrantAccountRequest)(nil),    // 41: kvd.v1.GrantAccountRequest
+	(*TokenInfo)(nil),              // 42: kvd.v1.TokenInfo
+	(*NodeRecord)(nil),             // 43: kvd.v1.NodeRecord
+	(NodeState)(0),                 // 44: kvd.v1.NodeState
 }
 var file_kvd_v1_log_proto_depIdxs = []int32{
-	1,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
-	2,  // 1: kvd.v1.Command.delete:type_name -> kvd.v1.DeleteOp
-	3,  // 2: kvd.v1.Command.batch:type_name -> kvd.v1.BatchOp
-	4,  // 3: kvd.v1.Command.delete_page:type_name -> kvd.v1.DeletePageOp
-	6,  // 4: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
-	5,  // 5: kvd.v1.Command.prepare_hash:type_name -> kvd.v1.PrepareHashOp
-	20, // 6: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
-	21, // 7: kvd.v1.Command.blob:type_name -> kvd.v1.BlobOp
-	22, // 8: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
-	23, // 9: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
-	24, // 10: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
-	25, // 11: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
-	26, // 12: kvd.v1.Command.piece:type_name -> kvd.v1.PieceOp
-	7,  // 13: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
-	10, // 14: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
-	13, // 15: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
-	15, // 16: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
-	9,  // 17: kvd.v1.Command.state:type_name -> kvd.v1.StateOp
-	27, // 18: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
-	28, // 19: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
-	29, // 20: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
-	30, // 21: kvd.v1.PutOp.increment:type_name -> kvd.v1.Increment
-	31, // 22: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
-	27, // 23: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
-	28, // 24: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
-	29, // 25: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
-	1,  // 26: kvd.v1.BatchOp.put:type_name -> kvd.v1.PutOp
-	2,  // 27: kvd.v1.BatchOp.delete:type_name -> kvd.v1.DeleteOp
-	2,  // 28: kvd.v1.DeletePageOp.template:type_name -> kvd.v1.DeleteOp
-	19, // 29: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
-	32, // 30: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
-	33, // 31: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
-	8,  // 32: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
-	34, // 33: kvd.v1.NamespaceOp.ownership:type_name -> kvd.v1.OwnershipOp
-	35, // 34: kvd.v1.NamespaceOp.collection:type_name -> kvd.v1.CollectionOp
-	36, // 35: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
-	36, // 36: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
-	32, // 37: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
-	11, // 38: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
-	37, // 39: kvd.v1.StateOp.drops:type_name -> kvd.v1.NamespaceDrops
-	11, // 40: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
-	12, // 41: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
-	38, // 42: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
-	39, // 43: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
-	40, // 44: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
-	40, // 45: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
-	14, // 46: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
-	41, // 47: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
-	16, // 48: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
-	17, // 49: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
-	16, // 50: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
-	17, // 51: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
-	52, // [52:52] is the sub-list for method output_type
-	52, // [52:52] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	2,  // 0: kvd.v1.Command.put:type_name -> kvd.v1.PutOp
+	3,  // 1: kvd.v1.Command.delete:type_name -> kvd.v1.DeleteOp
+	4,  // 2: kvd.v1.Command.batch:type_name -> kvd.v1.BatchOp
+	5,  // 3: kvd.v1.Command.delete_page:type_name -> kvd.v1.DeletePageOp
+	7,  // 4: kvd.v1.Command.expire:type_name -> kvd.v1.ExpireOp
+	6,  // 5: kvd.v1.Command.prepare_hash:type_name -> kvd.v1.PrepareHashOp
+	22, // 6: kvd.v1.Command.catalog:type_name -> kvd.v1.CatalogOp
+	23, // 7: kvd.v1.Command.blob:type_name -> kvd.v1.BlobOp
+	24, // 8: kvd.v1.Command.sweep:type_name -> kvd.v1.SweepOp
+	25, // 9: kvd.v1.Command.write_back:type_name -> kvd.v1.WriteBackOp
+	26, // 10: kvd.v1.Command.lock:type_name -> kvd.v1.LockOp
+	27, // 11: kvd.v1.Command.expire_leases:type_name -> kvd.v1.ExpireLeasesOp
+	28, // 12: kvd.v1.Command.piece:type_name -> kvd.v1.PieceOp
+	8,  // 13: kvd.v1.Command.namespace:type_name -> kvd.v1.NamespaceOp
+	11, // 14: kvd.v1.Command.token:type_name -> kvd.v1.TokenOp
+	14, // 15: kvd.v1.Command.node:type_name -> kvd.v1.NodeOp
+	17, // 16: kvd.v1.Command.shard:type_name -> kvd.v1.ShardOp
+	10, // 17: kvd.v1.Command.state:type_name -> kvd.v1.StateOp
+	15, // 18: kvd.v1.Command.upgrade:type_name -> kvd.v1.UpgradeOp
+	29, // 19: kvd.v1.Command.remember:type_name -> kvd.v1.WrittenDirs
+	30, // 20: kvd.v1.PutOp.precondition:type_name -> kvd.v1.Precondition
+	31, // 21: kvd.v1.PutOp.writer:type_name -> kvd.v1.WriterStamp
+	32, // 22: kvd.v1.PutOp.arrival:type_name -> kvd.v1.Arrival
+	33, // 23: kvd.v1.PutOp.increment:type_name -> kvd.v1.Increment
+	0,  // 24: kvd.v1.PutOp.increment_metadata:type_name -> kvd.v1.IncrementMetadata
+	34, // 25: kvd.v1.PutOp.source:type_name -> kvd.v1.CopySource
+	30, // 26: kvd.v1.DeleteOp.precondition:type_name -> kvd.v1.Precondition
+	31, // 27: kvd.v1.DeleteOp.writer:type_name -> kvd.v1.WriterStamp
+	32, // 28: kvd.v1.DeleteOp.arrival:type_name -> kvd.v1.Arrival
+	2,  // 29: kvd.v1.BatchOp.put:type_name -> kvd.v1.PutOp
+	3,  // 30: kvd.v1.BatchOp.delete:type_name -> kvd.v1.DeleteOp
+	3,  // 31: kvd.v1.DeletePageOp.template:type_name -> kvd.v1.DeleteOp
+	21, // 32: kvd.v1.ExpireOp.keys:type_name -> kvd.v1.ExpireOp.Key
+	35, // 33: kvd.v1.NamespaceOp.create:type_name -> kvd.v1.NamespaceInfo
+	36, // 34: kvd.v1.NamespaceOp.update:type_name -> kvd.v1.UpdateNamespaceRequest
+	9,  // 35: kvd.v1.NamespaceOp.shard_loss:type_name -> kvd.v1.ShardLoss
+	37, // 36: kvd.v1.NamespaceOp.ownership:type_name -> kvd.v1.OwnershipOp
+	38, // 37: kvd.v1.NamespaceOp.collection:type_name -> kvd.v1.CollectionOp
+	39, // 38: kvd.v1.StateOp.previous:type_name -> kvd.v1.StateLease
+	39, // 39: kvd.v1.StateOp.lease:type_name -> kvd.v1.StateLease
+	35, // 40: kvd.v1.StateOp.namespaces:type_name -> kvd.v1.NamespaceInfo
+	12, // 41: kvd.v1.StateOp.tokens:type_name -> kvd.v1.TokenRecord
+	40, // 42: kvd.v1.StateOp.drops:type_name -> kvd.v1.NamespaceDrops
+	12, // 43: kvd.v1.TokenOp.create:type_name -> kvd.v1.TokenRecord
+	13, // 44: kvd.v1.TokenOp.expire:type_name -> kvd.v1.TokenExpiry
+	41, // 45: kvd.v1.TokenOp.grant:type_name -> kvd.v1.GrantAccountRequest
+	42, // 46: kvd.v1.TokenRecord.info:type_name -> kvd.v1.TokenInfo
+	43, // 47: kvd.v1.NodeOp.join:type_name -> kvd.v1.NodeRecord
+	43, // 48: kvd.v1.NodeOp.update:type_name -> kvd.v1.NodeRecord
+	16, // 49: kvd.v1.NodeOp.state_change:type_name -> kvd.v1.NodeStateChange
+	44, // 50: kvd.v1.NodeStateChange.to:type_name -> kvd.v1.NodeState
+	18, // 51: kvd.v1.ShardOp.placements:type_name -> kvd.v1.DesiredPlacement
+	19, // 52: kvd.v1.ShardOp.reports:type_name -> kvd.v1.ShardReport
+	18, // 53: kvd.v1.ShardRecord.desired:type_name -> kvd.v1.DesiredPlacement
+	19, // 54: kvd.v1.ShardRecord.report:type_name -> kvd.v1.ShardReport
+	55, // [55:55] is the sub-list for method output_type
+	55, // [55:55] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_log_proto_init() }
@@ -2232,6 +2397,8 @@ func file_kvd_v1_log_proto_init() {
 		(*Command_Node)(nil),
 		(*Command_Shard)(nil),
 		(*Command_State)(nil),
+		(*Command_Upgrade)(nil),
+		(*Command_Remember)(nil),
 	}
 	file_kvd_v1_log_proto_msgTypes[3].OneofWrappers = []any{
 		(*BatchOp_Put)(nil),
@@ -2248,13 +2415,14 @@ func file_kvd_v1_log_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_log_proto_rawDesc), len(file_kvd_v1_log_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   20,
+			NumEnums:      1,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
 		GoTypes:           file_kvd_v1_log_proto_goTypes,
 		DependencyIndexes: file_kvd_v1_log_proto_depIdxs,
+		EnumInfos:         file_kvd_v1_log_proto_enumTypes,
 		MessageInfos:      file_kvd_v1_log_proto_msgTypes,
 	}.Build()
 	File_kvd_v1_log_proto = out.File

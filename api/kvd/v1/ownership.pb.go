@@ -73,7 +73,7 @@ func (x OwnershipOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OwnershipOp_Action.Descriptor instead.
 func (OwnershipOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{1, 0}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{5, 0}
 }
 
 type PrefixUse_Kind int32
@@ -134,7 +134,175 @@ func (x PrefixUse_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use PrefixUse_Kind.Descriptor instead.
 func (PrefixUse_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{6, 0}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{10, 0}
+}
+
+type WrittenDirs struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Urls          []string               `protobuf:"bytes,1,rep,name=urls,proto3" json:"urls,omitempty"` // The entries of a dirset.Set.
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WrittenDirs) Reset() {
+	*x = WrittenDirs{}
+	mi := &file_kvd_v1_ownership_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WrittenDirs) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WrittenDirs) ProtoMessage() {}
+
+func (x *WrittenDirs) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_ownership_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WrittenDirs.ProtoReflect.Descriptor instead.
+func (*WrittenDirs) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *WrittenDirs) GetUrls() []string {
+	if x != nil {
+		return x.Urls
+	}
+	return nil
+}
+
+type RememberResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RememberResponse) Reset() {
+	*x = RememberResponse{}
+	mi := &file_kvd_v1_ownership_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RememberResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RememberResponse) ProtoMessage() {}
+
+func (x *RememberResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_ownership_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RememberResponse.ProtoReflect.Descriptor instead.
+func (*RememberResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{1}
+}
+
+type FindRememberedRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefix        string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindRememberedRequest) Reset() {
+	*x = FindRememberedRequest{}
+	mi := &file_kvd_v1_ownership_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindRememberedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindRememberedRequest) ProtoMessage() {}
+
+func (x *FindRememberedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_ownership_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindRememberedRequest.ProtoReflect.Descriptor instead.
+func (*FindRememberedRequest) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *FindRememberedRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+type FindRememberedResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Found         bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindRememberedResponse) Reset() {
+	*x = FindRememberedResponse{}
+	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindRememberedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindRememberedResponse) ProtoMessage() {}
+
+func (x *FindRememberedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindRememberedResponse.ProtoReflect.Descriptor instead.
+func (*FindRememberedResponse) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *FindRememberedResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
 }
 
 // WriteOwnership says which keys a cache namespace owns: those under a marked directory, except those under
@@ -153,7 +321,7 @@ type WriteOwnership struct {
 
 func (x *WriteOwnership) Reset() {
 	*x = WriteOwnership{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[0]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -165,7 +333,7 @@ func (x *WriteOwnership) String() string {
 func (*WriteOwnership) ProtoMessage() {}
 
 func (x *WriteOwnership) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[0]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -178,7 +346,7 @@ func (x *WriteOwnership) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteOwnership.ProtoReflect.Descriptor instead.
 func (*WriteOwnership) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{0}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *WriteOwnership) GetMarked() []string {
@@ -222,7 +390,7 @@ type OwnershipOp struct {
 
 func (x *OwnershipOp) Reset() {
 	*x = OwnershipOp{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[1]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -234,7 +402,7 @@ func (x *OwnershipOp) String() string {
 func (*OwnershipOp) ProtoMessage() {}
 
 func (x *OwnershipOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[1]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -247,7 +415,7 @@ func (x *OwnershipOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OwnershipOp.ProtoReflect.Descriptor instead.
 func (*OwnershipOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{1}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *OwnershipOp) GetAction() OwnershipOp_Action {
@@ -294,7 +462,7 @@ type ChangeOwnershipResponse struct {
 
 func (x *ChangeOwnershipResponse) Reset() {
 	*x = ChangeOwnershipResponse{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[2]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -306,7 +474,7 @@ func (x *ChangeOwnershipResponse) String() string {
 func (*ChangeOwnershipResponse) ProtoMessage() {}
 
 func (x *ChangeOwnershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[2]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -319,7 +487,7 @@ func (x *ChangeOwnershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeOwnershipResponse.ProtoReflect.Descriptor instead.
 func (*ChangeOwnershipResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ChangeOwnershipResponse) GetApplied() bool {
@@ -338,7 +506,7 @@ type DropCleanRequest struct {
 
 func (x *DropCleanRequest) Reset() {
 	*x = DropCleanRequest{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -350,7 +518,7 @@ func (x *DropCleanRequest) String() string {
 func (*DropCleanRequest) ProtoMessage() {}
 
 func (x *DropCleanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[3]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -363,7 +531,7 @@ func (x *DropCleanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropCleanRequest.ProtoReflect.Descriptor instead.
 func (*DropCleanRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DropCleanRequest) GetNamespaceId() uint32 {
@@ -381,7 +549,7 @@ type DropCleanResponse struct {
 
 func (x *DropCleanResponse) Reset() {
 	*x = DropCleanResponse{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -393,7 +561,7 @@ func (x *DropCleanResponse) String() string {
 func (*DropCleanResponse) ProtoMessage() {}
 
 func (x *DropCleanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[4]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -406,7 +574,7 @@ func (x *DropCleanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropCleanResponse.ProtoReflect.Descriptor instead.
 func (*DropCleanResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{8}
 }
 
 type ReleaseRequest struct {
@@ -419,7 +587,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -431,7 +599,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[5]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -444,7 +612,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReleaseRequest) GetNamespaceId() uint32 {
@@ -472,7 +640,7 @@ type PrefixUse struct {
 
 func (x *PrefixUse) Reset() {
 	*x = PrefixUse{}
-	mi := &file_kvd_v1_ownership_proto_msgTypes[6]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -484,7 +652,7 @@ func (x *PrefixUse) String() string {
 func (*PrefixUse) ProtoMessage() {}
 
 func (x *PrefixUse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_ownership_proto_msgTypes[6]
+	mi := &file_kvd_v1_ownership_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -497,7 +665,7 @@ func (x *PrefixUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixUse.ProtoReflect.Descriptor instead.
 func (*PrefixUse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_ownership_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PrefixUse) GetKind() PrefixUse_Kind {
@@ -518,7 +686,14 @@ var File_kvd_v1_ownership_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_ownership_proto_rawDesc = "" +
 	"\n" +
-	"\x16kvd/v1/ownership.proto\x12\x06kvd.v1\"\x90\x01\n" +
+	"\x16kvd/v1/ownership.proto\x12\x06kvd.v1\"!\n" +
+	"\vWrittenDirs\x12\x12\n" +
+	"\x04urls\x18\x01 \x03(\tR\x04urls\"\x12\n" +
+	"\x10RememberResponse\"/\n" +
+	"\x15FindRememberedRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\".\n" +
+	"\x16FindRememberedResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\"\x90\x01\n" +
 	"\x0eWriteOwnership\x12\x16\n" +
 	"\x06marked\x18\x02 \x03(\tR\x06marked\x12\x1a\n" +
 	"\breleased\x18\x05 \x03(\tR\breleased\x12%\n" +
@@ -556,12 +731,14 @@ const file_kvd_v1_ownership_proto_rawDesc = "" +
 	"\vKIND_UPLOAD\x10\x03\x12\x17\n" +
 	"\x13KIND_BLOCKED_UPLOAD\x10\x04\x12\r\n" +
 	"\tKIND_LOSS\x10\x05\x12\x11\n" +
-	"\rKIND_CANCELED\x10\x062\xfd\x01\n" +
+	"\rKIND_CANCELED\x10\x062\x89\x03\n" +
 	"\tOwnership\x12>\n" +
 	"\x06Change\x12\x13.kvd.v1.OwnershipOp\x1a\x1f.kvd.v1.ChangeOwnershipResponse\x124\n" +
 	"\aRelease\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUse\x12@\n" +
 	"\tDropClean\x12\x18.kvd.v1.DropCleanRequest\x1a\x19.kvd.v1.DropCleanResponse\x128\n" +
-	"\vFindWriters\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\vFindWriters\x12\x16.kvd.v1.ReleaseRequest\x1a\x11.kvd.v1.PrefixUse\x129\n" +
+	"\bRemember\x12\x13.kvd.v1.WrittenDirs\x1a\x18.kvd.v1.RememberResponse\x12O\n" +
+	"\x0eFindRemembered\x12\x1d.kvd.v1.FindRememberedRequest\x1a\x1e.kvd.v1.FindRememberedResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_ownership_proto_rawDescOnce sync.Once
@@ -576,34 +753,42 @@ func file_kvd_v1_ownership_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_ownership_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_kvd_v1_ownership_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_kvd_v1_ownership_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_kvd_v1_ownership_proto_goTypes = []any{
 	(OwnershipOp_Action)(0),         // 0: kvd.v1.OwnershipOp.Action
 	(PrefixUse_Kind)(0),             // 1: kvd.v1.PrefixUse.Kind
-	(*WriteOwnership)(nil),          // 2: kvd.v1.WriteOwnership
-	(*OwnershipOp)(nil),             // 3: kvd.v1.OwnershipOp
-	(*ChangeOwnershipResponse)(nil), // 4: kvd.v1.ChangeOwnershipResponse
-	(*DropCleanRequest)(nil),        // 5: kvd.v1.DropCleanRequest
-	(*DropCleanResponse)(nil),       // 6: kvd.v1.DropCleanResponse
-	(*ReleaseRequest)(nil),          // 7: kvd.v1.ReleaseRequest
-	(*PrefixUse)(nil),               // 8: kvd.v1.PrefixUse
+	(*WrittenDirs)(nil),             // 2: kvd.v1.WrittenDirs
+	(*RememberResponse)(nil),        // 3: kvd.v1.RememberResponse
+	(*FindRememberedRequest)(nil),   // 4: kvd.v1.FindRememberedRequest
+	(*FindRememberedResponse)(nil),  // 5: kvd.v1.FindRememberedResponse
+	(*WriteOwnership)(nil),          // 6: kvd.v1.WriteOwnership
+	(*OwnershipOp)(nil),             // 7: kvd.v1.OwnershipOp
+	(*ChangeOwnershipResponse)(nil), // 8: kvd.v1.ChangeOwnershipResponse
+	(*DropCleanRequest)(nil),        // 9: kvd.v1.DropCleanRequest
+	(*DropCleanResponse)(nil),       // 10: kvd.v1.DropCleanResponse
+	(*ReleaseRequest)(nil),          // 11: kvd.v1.ReleaseRequest
+	(*PrefixUse)(nil),               // 12: kvd.v1.PrefixUse
 }
 var file_kvd_v1_ownership_proto_depIdxs = []int32{
-	0, // 0: kvd.v1.OwnershipOp.action:type_name -> kvd.v1.OwnershipOp.Action
-	1, // 1: kvd.v1.PrefixUse.kind:type_name -> kvd.v1.PrefixUse.Kind
-	3, // 2: kvd.v1.Ownership.Change:input_type -> kvd.v1.OwnershipOp
-	7, // 3: kvd.v1.Ownership.Release:input_type -> kvd.v1.ReleaseRequest
-	5, // 4: kvd.v1.Ownership.DropClean:input_type -> kvd.v1.DropCleanRequest
-	7, // 5: kvd.v1.Ownership.FindWriters:input_type -> kvd.v1.ReleaseRequest
-	4, // 6: kvd.v1.Ownership.Change:output_type -> kvd.v1.ChangeOwnershipResponse
-	8, // 7: kvd.v1.Ownership.Release:output_type -> kvd.v1.PrefixUse
-	6, // 8: kvd.v1.Ownership.DropClean:output_type -> kvd.v1.DropCleanResponse
-	8, // 9: kvd.v1.Ownership.FindWriters:output_type -> kvd.v1.PrefixUse
-	6, // [6:10] is the sub-list for method output_type
-	2, // [2:6] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	0,  // 0: kvd.v1.OwnershipOp.action:type_name -> kvd.v1.OwnershipOp.Action
+	1,  // 1: kvd.v1.PrefixUse.kind:type_name -> kvd.v1.PrefixUse.Kind
+	7,  // 2: kvd.v1.Ownership.Change:input_type -> kvd.v1.OwnershipOp
+	11, // 3: kvd.v1.Ownership.Release:input_type -> kvd.v1.ReleaseRequest
+	9,  // 4: kvd.v1.Ownership.DropClean:input_type -> kvd.v1.DropCleanRequest
+	11, // 5: kvd.v1.Ownership.FindWriters:input_type -> kvd.v1.ReleaseRequest
+	2,  // 6: kvd.v1.Ownership.Remember:input_type -> kvd.v1.WrittenDirs
+	4,  // 7: kvd.v1.Ownership.FindRemembered:input_type -> kvd.v1.FindRememberedRequest
+	8,  // 8: kvd.v1.Ownership.Change:output_type -> kvd.v1.ChangeOwnershipResponse
+	12, // 9: kvd.v1.Ownership.Release:output_type -> kvd.v1.PrefixUse
+	10, // 10: kvd.v1.Ownership.DropClean:output_type -> kvd.v1.DropCleanResponse
+	12, // 11: kvd.v1.Ownership.FindWriters:output_type -> kvd.v1.PrefixUse
+	3,  // 12: kvd.v1.Ownership.Remember:output_type -> kvd.v1.RememberResponse
+	5,  // 13: kvd.v1.Ownership.FindRemembered:output_type -> kvd.v1.FindRememberedResponse
+	8,  // [8:14] is the sub-list for method output_type
+	2,  // [2:8] is the sub-list for method input_type
+	2,  // [2:2] is the sub-list for extension type_name
+	2,  // [2:2] is the sub-list for extension extendee
+	0,  // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_ownership_proto_init() }
@@ -617,7 +802,7 @@ func file_kvd_v1_ownership_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_ownership_proto_rawDesc), len(file_kvd_v1_ownership_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   7,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,10 +19,12 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Ownership_Change_FullMethodName      = "/kvd.v1.Ownership/Change"
-	Ownership_Release_FullMethodName     = "/kvd.v1.Ownership/Release"
-	Ownership_DropClean_FullMethodName   = "/kvd.v1.Ownership/DropClean"
-	Ownership_FindWriters_FullMethodName = "/kvd.v1.Ownership/FindWriters"
+	Ownership_Change_FullMethodName         = "/kvd.v1.Ownership/Change"
+	Ownership_Release_FullMethodName        = "/kvd.v1.Ownership/Release"
+	Ownership_DropClean_FullMethodName      = "/kvd.v1.Ownership/DropClean"
+	Ownership_FindWriters_FullMethodName    = "/kvd.v1.Ownership/FindWriters"
+	Ownership_Remember_FullMethodName       = "/kvd.v1.Ownership/Remember"
+	Ownership_FindRemembered_FullMethodName = "/kvd.v1.Ownership/FindRemembered"
 )
 
 // OwnershipClient is the client API for Ownership service.
@@ -40,6 +42,10 @@ type OwnershipClient interface {
 	DropClean(ctx context.Context, in *DropCleanRequest, opts ...grpc.CallOption) (*DropCleanResponse, error)
 	// FindWriters reports whether a client that can write under a prefix has a session with the node.
 	FindWriters(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*PrefixUse, error)
+	// Remember adds to the meta group's record of the directories that have ever been written.
+	Remember(ctx context.Context, in *WrittenDirs, opts ...grpc.CallOption) (*RememberResponse, error)
+	// FindRemembered reports whether that record has a URL with a prefix.
+	FindRemembered(ctx context.Context, in *FindRememberedRequest, opts ...grpc.CallOption) (*FindRememberedResponse, error)
 }
 
 type ownershipClient struct {
@@ -90,6 +96,26 @@ func (c *ownershipClient) FindWriters(ctx context.Context, in *ReleaseRequest, o
 	return out, nil
 }
 
+func (c *ownershipClient) Remember(ctx context.Context, in *WrittenDirs, opts ...grpc.CallOption) (*RememberResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RememberResponse)
+	err := c.cc.Invoke(ctx, Ownership_Remember_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *ownershipClient) FindRemembered(ctx context.Context, in *FindRememberedRequest, opts ...grpc.CallOption) (*FindRememberedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FindRememberedResponse)
+	err := c.cc.Invoke(ctx, Ownership_FindRemembered_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // OwnershipServer is the server API for Ownership service.
 // All implementations must embed UnimplementedOwnershipServer
 // for forward compatibility.
@@ -105,6 +131,10 @@ type OwnershipServer interface {
 	DropClean(context.Context, *DropCleanRequest) (*DropCleanResponse, error)
 	// FindWriters reports whether a client that can write under a prefix has a session with the node.
 	FindWriters(context.Context, *ReleaseRequest) (*PrefixUse, error)
+	// Remember adds to the meta group's record of the directories that have ever been written.
+	Remember(context.Context, *WrittenDirs) (*RememberResponse, error)
+	// FindRemembered reports whether that record has a URL with a prefix.
+	FindRemembered(context.Context, *FindRememberedRequest) (*FindRememberedResponse, error)
 	mustEmbedUnimplementedOwnershipServer()
 }
 
@@ -126,6 +156,12 @@ func (UnimplementedOwnershipServer) DropClean(context.Context, *DropCleanRequest
 }
 func (UnimplementedOwnershipServer) FindWriters(context.Context, *ReleaseRequest) (*PrefixUse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FindWriters not implemented")
+}
+func (UnimplementedOwnershipServer) Remember(context.Context, *WrittenDirs) (*RememberResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Remember not implemented")
+}
+func (UnimplementedOwnershipServer) FindRemembered(context.Context, *FindRememberedRequest) (*FindRememberedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FindRemembered not implemented")
 }
 func (UnimplementedOwnershipServer) mustEmbedUnimplementedOwnershipServer() {}
 func (UnimplementedOwnershipServer) testEmbeddedByValue()                   {}
@@ -220,6 +256,42 @@ func _Ownership_FindWriters_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Ownership_Remember_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(WrittenDirs)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(OwnershipServer).Remember(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Ownership_Remember_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(OwnershipServer).Remember(ctx, req.(*WrittenDirs))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Ownership_FindRemembered_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FindRememberedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(OwnershipServer).FindRemembered(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Ownership_FindRemembered_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(OwnershipServer).FindRemembered(ctx, req.(*FindRememberedRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Ownership_ServiceDesc is the grpc.ServiceDesc for Ownership service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -242,6 +314,14 @@ var Ownership_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "FindWriters",
 			Handler:    _Ownership_FindWriters_Handler,
+		},
+		{
+			MethodName: "Remember",
+			Handler:    _Ownership_Remember_Handler,
+		},
+		{
+			MethodName: "FindRemembered",
+			Handler:    _Ownership_FindRemembered_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -85,6 +85,7 @@ type Identity struct {
 	MinProtocol   uint32       `protobuf:"varint,6,opt,name=min_protocol,json=minProtocol,proto3" json:"min_protocol,omitempty"`
 	Boots         *BootHistory `protobuf:"bytes,7,opt,name=boots,proto3" json:"boots,omitempty"`
 	Role          Role         `protobuf:"varint,8,opt,name=role,proto3,enum=kvd.v1.Role" json:"role,omitempty"`
+	EntryFormat   uint32       `protobuf:"varint,9,opt,name=entry_format,json=entryFormat,proto3" json:"entry_format,omitempty"` // The newest Command.format that the node applies.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -173,6 +174,13 @@ func (x *Identity) GetRole() Role {
 		return x.Role
 	}
 	return Role_ROLE_SERVER
+}
+
+func (x *Identity) GetEntryFormat() uint32 {
+	if x != nil {
+		return x.EntryFormat
+	}
+	return 0
 }
 
 // BootHistory lists the latest starts of a data directory. Peers use it to detect that a directory
@@ -505,7 +513,7 @@ func (x *HelloResponse) GetRecord() *NodeRecord {
 // its data directory.
 type ClusterSpec struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Format        uint32                 `protobuf:"varint,1,opt,name=format,proto3" json:"format,omitempty"`
+	Format        uint32                 `protobuf:"varint,1,opt,name=format,proto3" json:"format,omitempty"` // See SpecFormat in the Go package.
 	ClusterId     string                 `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	HashSeed      uint64                 `protobuf:"varint,3,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`
 	Shards        uint32                 `protobuf:"varint,4,opt,name=shards,proto3" json:"shards,omitempty"`
@@ -1846,6 +1854,7 @@ type Metadata struct {
 	Shards          map[uint32]*ShardRecord `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Lease           *StateLease             `protobuf:"bytes,7,opt,name=lease,proto3" json:"lease,omitempty"`
 	Drops           *NamespaceDrops         `protobuf:"bytes,8,opt,name=drops,proto3" json:"drops,omitempty"`
+	EntryFormat     uint32                  `protobuf:"varint,9,opt,name=entry_format,json=entryFormat,proto3" json:"entry_format,omitempty"` // The newest Command.format that may be proposed. See UpgradeOp.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1934,6 +1943,13 @@ func (x *Metadata) GetDrops() *NamespaceDrops {
 		return x.Drops
 	}
 	return nil
+}
+
+func (x *Metadata) GetEntryFormat() uint32 {
+	if x != nil {
+		return x.EntryFormat
+	}
+	return 0
 }
 
 type ReplicaRequest struct {
@@ -2606,7 +2622,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x11kvd/v1/peer.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\x1a\x14kvd/v1/cluster.proto\x1a\x0fkvd/v1/kv.proto\x1a\x10kvd/v1/log.proto\x1a\x12kvd/v1/state.proto\"U\n" +
 	"\x12WriteRecordRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12)\n" +
-	"\acommand\x18\x02 \x01(\v2\x0f.kvd.v1.CommandR\acommand\"\x89\x02\n" +
+	"\acommand\x18\x02 \x01(\v2\x0f.kvd.v1.CommandR\acommand\"\xac\x02\n" +
 	"\bIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
@@ -2616,7 +2632,8 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12!\n" +
 	"\fmin_protocol\x18\x06 \x01(\rR\vminProtocol\x12)\n" +
 	"\x05boots\x18\a \x01(\v2\x13.kvd.v1.BootHistoryR\x05boots\x12 \n" +
-	"\x04role\x18\b \x01(\x0e2\f.kvd.v1.RoleR\x04role\"Z\n" +
+	"\x04role\x18\b \x01(\x0e2\f.kvd.v1.RoleR\x04role\x12!\n" +
+	"\fentry_format\x18\t \x01(\rR\ventryFormat\"Z\n" +
 	"\vBootHistory\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x19\n" +
 	"\bboot_ids\x18\x02 \x03(\x06R\abootIds\x12\x1a\n" +
@@ -2745,7 +2762,7 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x13GetMetadataResponse\x12,\n" +
 	"\bmetadata\x18\x01 \x01(\v2\x10.kvd.v1.MetadataR\bmetadata\x12\x1f\n" +
 	"\vleader_node\x18\x02 \x01(\x04R\n" +
-	"leaderNode\"\xb8\x03\n" +
+	"leaderNode\"\xdb\x03\n" +
 	"\bMetadata\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x125\n" +
 	"\n" +
@@ -2756,7 +2773,8 @@ const file_kvd_v1_peer_proto_rawDesc = "" +
 	"\x05nodes\x18\x05 \x03(\v2\x12.kvd.v1.NodeRecordR\x05nodes\x124\n" +
 	"\x06shards\x18\x06 \x03(\v2\x1c.kvd.v1.Metadata.ShardsEntryR\x06shards\x12(\n" +
 	"\x05lease\x18\a \x01(\v2\x12.kvd.v1.StateLeaseR\x05lease\x12,\n" +
-	"\x05drops\x18\b \x01(\v2\x16.kvd.v1.NamespaceDropsR\x05drops\x1aN\n" +
+	"\x05drops\x18\b \x01(\v2\x16.kvd.v1.NamespaceDropsR\x05drops\x12!\n" +
+	"\fentry_format\x18\t \x01(\rR\ventryFormat\x1aN\n" +
 	"\vShardsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.kvd.v1.ShardRecordR\x05value:\x028\x01\"\xbc\x01\n" +

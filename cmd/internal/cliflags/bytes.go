@@ -1,11 +1,12 @@
 package cliflags
 
 import (
-	"errors"
 	"strconv"
 	"strings"
 
 	"github.com/dustin/go-humanize"
+
+	"github.com/kvd-io/kvd/internal/base/parse"
 )
 
 // Bytes is a pflag.Value for sizes such as 64MiB, 1GB or 4096.
@@ -25,9 +26,9 @@ func (b *Bytes) String() string {
 
 // Set implements pflag.Value.
 func (b *Bytes) Set(s string) error {
-	n, err := humanize.ParseBytes(s)
+	n, err := parse.Size(s)
 	if err != nil {
-		return errors.New("expected a size such as 64MiB, 1GB or 4096")
+		return err
 	}
 	*b = Bytes(n)
 	return nil

@@ -19,14 +19,13 @@ func ValueError(err error) error {
 	if !errors.As(err, &invalid) {
 		return err
 	}
+	if _, ok := errors.AsType[*strconv.NumError](err); !ok {
+		return invalid.Unwrap()
+	}
 	switch kind := invalid.GetFlag().Value.Type(); {
-	case kind == "duration":
-		return errors.New("expected a duration such as 500ms, 10s or 5m")
-	case kind == "bool":
-		return errors.New("expected true or false")
 	case kind == "int":
 		return errors.New("expected an integer")
-	case kind == "uintSlice":
+	case kind == "intSlice", kind == "uintSlice":
 		return errors.New("expected non-negative integers separated by commas")
 	case strings.HasPrefix(kind, "uint"):
 		bits, _ := strconv.Atoi(strings.TrimPrefix(kind, "uint")) // for example, "uint32"

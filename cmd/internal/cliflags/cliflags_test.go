@@ -15,8 +15,9 @@ func TestValueError(t *testing.T) {
 	fs.Int("int", 0, "")
 	fs.Uint16("uint16", 0, "")
 	fs.Uint64("uint64", 0, "")
+	useParsers(fs)
 	for flag, want := range map[string]string{
-		"duration": "expected a duration such as 500ms, 10s or 5m",
+		"duration": "expected a duration such as 500ms, 10s, 5m, 12h or 30d",
 		"bool":     "expected true or false",
 		"int":      "expected an integer",
 		"uint16":   "expected an integer from 0 to 65535",

@@ -5,27 +5,49 @@ import (
 	"errors"
 	"log/slog"
 	"os"
-	"strings"
 
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
+
+// variableAnnotation holds the name of the environment variable that a flag overrides.
+const variableAnnotation = "variable"
 
 // EndpointsVar defines --endpoints, which overrides KVD_ENDPOINTS.
 func EndpointsVar(fs *pflag.FlagSet, p *[]string, usage string) {
 	fs.StringSliceVar(p, "endpoints", nil, usage)
-	if e := os.Getenv("KVD_ENDPOINTS"); e != "" {
-		*p = strings.Split(e, ",")
-	}
+	bindVariable(fs, "endpoints", "KVD_ENDPOINTS")
 }
 
-// EnvStringVar defines a flag that overrides an environment variable. The variable does not become the
-// flag's default, so the help is the same for every caller.
+// EnvStringVar defines a flag that overrides an environment variable.
 func EnvStringVar(fs *pflag.FlagSet, p *string, name, variable, usage string) {
 	fs.StringVar(p, name, "", usage)
-	*p = os.Getenv(variable)
+	bindVariable(fs, name, variable)
+}
+
+// bindVariable makes [loadVariables] take the value of a flag from an environment variable. The variable does not
+// become the flag's default, so the help is the same for every caller.
+func bindVariable(fs *pflag.FlagSet, flag, variable string) {
+	_ = fs.SetAnnotation(flag, variableAnnotation, []string{variable}) // the flag has just been defined
+}
+
+// loadVariables gives each flag that the command line has not set the value of its variable, unless that is empty.
+func loadVariables(fs *pflag.FlagSet) (err error) {
+	fs.VisitAll(func(f *pflag.Flag) {
+		for _, variable := range f.Annotations[variableAnnotation] {
+			text := withoutLineEnding(os.Getenv(variable))
+			if f.Changed || text == "" {
+				continue
+			}
+			if invalid := f.Value.Set(text); invalid != nil {
+				err = errors.Join(err, Usagef("%s=%s: %w", variable, parse.Quote(text), invalid))
+			}
+		}
+	})
+	return err
 }
 
 // ErrTLSRequired reports a conflict between the flags of [Credentials].
@@ -48,7 +70,7 @@ type Credentials struct {
 // Define adds the flags to fs.
 func (c *Credentials) Define(fs *pflag.FlagSet) {
 	fs.BoolVar(&c.tls, "tls", false, "use TLS and verify servers with the system CAs (or set KVD_TLS=1)")
-	c.tls = os.Getenv("KVD_TLS") == "1"
+	bindVariable(fs, "tls", "KVD_TLS")
 	EnvStringVar(fs, &c.files.CA, "ca", "KVD_CA", "use TLS with this PEM CA bundle (KVD_CA)")
 	EnvStringVar(fs, &c.files.Cert, "cert", "KVD_CERT", "use TLS with this client certificate (KVD_CERT)")
 	EnvStringVar(fs, &c.files.Key, "key", "KVD_KEY", "private key for --cert (KVD_KEY)")

@@ -18,7 +18,7 @@ const (
 // Group calls define(), which adds flags to fs. The help lists those flags under the given title.
 func Group(fs *pflag.FlagSet, title string, define func()) {
 	for _, f := range added(fs, define) {
-		f.Annotations = map[string][]string{groupAnnotation: {title}}
+		_ = fs.SetAnnotation(f.Name, groupAnnotation, []string{title}) // the flag exists
 	}
 }
 

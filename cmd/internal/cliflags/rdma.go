@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
@@ -135,8 +136,12 @@ func (a *addresses) String() string {
 func (a *addresses) Type() string { return "ips" }
 
 func (a *addresses) Set(s string) error {
-	for part := range strings.SplitSeq(s, ",") {
-		addr, err := netip.ParseAddr(strings.TrimSpace(part))
+	parts, err := parse.Words(s)
+	if err != nil {
+		return err
+	}
+	for _, part := range parts {
+		addr, err := netip.ParseAddr(part)
 		if err != nil {
 			return fmt.Errorf("invalid IP address %q", part)
 		}

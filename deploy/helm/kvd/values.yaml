@@ -40,6 +40,7 @@ servers:
   antiAffinity: required
   podAnnotations: {}
   # The RDMA device of each pod. Once any component has one, the others do without RDMA.
+  # Values then cross that network without encryption.
   rdma:
     # A device plugin's resource, such as rdma/hca, and how many of it to request.
     resource: ""

@@ -42,9 +42,9 @@ func TestFormatMustBeInRange(t *testing.T) {
 // Raising a minimum would also retire its fixtures, so no other test would fail.
 func TestFirstReleaseStaysSupported(t *testing.T) {
 	require.EqualValues(t, 29, Protocol.Min)
-	require.EqualValues(t, 15, DataDir.Min)
-	require.EqualValues(t, 5, State.Min)
-	require.EqualValues(t, 7, Backup.Min)
+	require.EqualValues(t, 12, DataDir.Min)
+	require.EqualValues(t, 3, State.Min)
+	require.EqualValues(t, 6, Backup.Min)
 	require.EqualValues(t, 2, RevisionFile.Min)
 	require.EqualValues(t, 5, Index.Min)
 }

@@ -11,30 +11,41 @@ var protocol = "29-29"
 // every job that has pinned an older build.
 var Protocol = ParseRange(protocol)
 
+// EntryFormat is the newest format of Raft log entries that this build applies. A new kind of entry,
+// or a field that changes what an entry does, needs a higher number in Command.Format. An older node
+// stops at such an entry instead of misapplying it, so none is proposed until all servers have that
+// format. Format 1 has the record of written directories, and the marks of migrated entries.
+const EntryFormat = 1
+
 // Agent has the versions of the Python package's requests to its agent. The two are installed
 // together, but a running job may start an agent after its package has been replaced. Python's
 // number is in _compat.py.
 var Agent = Range{Min: 6, Max: 6}
 
 // The stored formats. A build writes Max, and reads every version from Min. Raise Max for any change
-// that an older build would misread, which includes a new field that it must not ignore.
+// that an older build would misread, which includes a new field that it must not ignore. Never raise
+// Min, because users have data in every version.
 var (
-	// DataDir covers all that a node keeps in its data directory and its write directories.
+	// DataDir covers all that a node keeps in its data directory and its write directories. Package
+	// migrate has a step for each version after Min.
 	DataDir = Format{
-		Range:   Range{Min: 15, Max: 15},
-		IfOlder: "flush its writes with the kvd that wrote it, and then start with an empty directory",
+		Range: Range{Min: 12, Max: 15},
+		IfOlder: "start the kvd that wrote it, and run its kvctl flush and kvctl backup; " +
+			"then start this kvd in another directory, and run kvctl restore",
 		IfNewer: upgrade,
 	}
 	// State covers the records and snapshots that --state saves in a bucket.
 	State = Format{
-		Range:   Range{Min: 5, Max: 5},
-		IfOlder: "run the kvd that wrote it, or begin a new state under an empty prefix",
+		Range: Range{Min: 3, Max: 5},
+		IfOlder: "start the kvd that wrote it, run kvctl flush, and save the tagged revisions to files; " +
+			"then give this kvd a state under an empty prefix",
 		IfNewer: upgrade,
 	}
 	// Backup covers the files of kvctl backup.
 	Backup = Format{
-		Range:   Range{Min: 7, Max: 7},
-		IfOlder: "restore it with the kvctl and kvd that wrote it",
+		Range: Range{Min: 6, Max: 7},
+		IfOlder: "restore it with the kvctl and kvd that wrote it, and save each namespace with that kvctl dump; " +
+			"then run kvctl load",
 		IfNewer: upgrade,
 	}
 	// RevisionFile covers saved revisions, and the computation of their IDs.

@@ -31,6 +31,9 @@ func Ancestors(key string) []string {
 	return dirs
 }
 
+// TreeOf returns the entry that stands for the tree of a directory.
+func TreeOf(dir string) string { return dir + treeSuffix }
+
 // covers reports whether the entry outer stands for all the keys of the entry inner.
 func covers(outer, inner string) bool {
 	dir, isTree := strings.CutSuffix(outer, treeSuffix)

@@ -26,6 +26,9 @@ type URL struct {
 	Query string // the parameters, escaped as in HTTP
 }
 
+// maxSize limits a URL or a name. It leaves room for the longest key and for parameters.
+const maxSize = 16 << 10
+
 // strictQuery is the only parameter of a directory, in whose URL any other ? is a part of a name.
 const strictQuery = "strict=true"
 
@@ -41,6 +44,9 @@ func Is(s string) bool { return schemePrefix.MatchString(s) }
 
 // Parse parses a URL. It accepts any scheme.
 func Parse(raw string) (URL, error) {
+	if err := checkSize(raw); err != nil {
+		return URL{}, err
+	}
 	if !Is(raw) {
 		return URL{}, errNotURL(raw)
 	}
@@ -65,6 +71,13 @@ func Parse(raw string) (URL, error) {
 			"if it is a part of a key, name that key relative to the URL of a directory")
 	}
 	return u, nil
+}
+
+func checkSize(s string) error {
+	if len(s) > maxSize {
+		return fmt.Errorf("a URL or name of %d bytes exceeds the limit of %d", len(s), maxSize)
+	}
+	return nil
 }
 
 func parseFile(location string) (URL, error) {
@@ -155,6 +168,9 @@ func CheckScheme(s string) error {
 // CheckName returns an error if s, which should be a URL or the name of a namespace, is a mistake for a
 // URL. It lets a program name that mistake before it looks for a cluster.
 func CheckName(s string) error {
+	if err := checkSize(s); err != nil {
+		return err
+	}
 	switch {
 	case Is(s):
 		_, err := Parse(s)

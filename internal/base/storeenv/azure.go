@@ -16,13 +16,15 @@ type AzureAccount struct {
 
 // Azure reads the variables of fsspec and of the Azure CLI.
 func (e Env) Azure() AzureAccount {
-	if text := e("AZURE_STORAGE_CONNECTION_STRING"); text != "" {
+	// Docker passes on the quotes in a file of variables, and a shell the line endings of Windows.
+	get := func(name string) string { return strings.Trim(e(name), "\"' \t\r\n") }
+	if text := get("AZURE_STORAGE_CONNECTION_STRING"); text != "" {
 		return parseConnectionString(text)
 	}
 	return AzureAccount{
-		Account:   cmp.Or(e("AZURE_STORAGE_ACCOUNT_NAME"), e("AZURE_STORAGE_ACCOUNT")),
-		Key:       cmp.Or(e("AZURE_STORAGE_ACCOUNT_KEY"), e("AZURE_STORAGE_KEY")),
-		Signature: e("AZURE_STORAGE_SAS_TOKEN"),
+		Account:   cmp.Or(get("AZURE_STORAGE_ACCOUNT_NAME"), get("AZURE_STORAGE_ACCOUNT")),
+		Key:       cmp.Or(get("AZURE_STORAGE_ACCOUNT_KEY"), get("AZURE_STORAGE_KEY")),
+		Signature: get("AZURE_STORAGE_SAS_TOKEN"),
 	}
 }
 

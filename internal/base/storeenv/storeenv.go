@@ -7,12 +7,10 @@ package storeenv
 import (
 	"cmp"
 	"net/url"
-	"os"
+	"os/user"
 	"path/filepath"
 	"regexp"
 	"strings"
-
-	"gopkg.in/ini.v1"
 )
 
 // An Env returns the value of an environment variable, like [os.Getenv]. The Python package passes its
@@ -23,7 +21,11 @@ type Env func(name string) string
 func (e Env) Endpoint(scheme string) string {
 	switch scheme {
 	case "s3":
-		return e.s3Endpoint()
+		profile, err := e.AWSProfile("")
+		if err != nil { // which Check reports
+			return cmp.Or(e("AWS_ENDPOINT_URL_S3"), e("AWS_ENDPOINT_URL"))
+		}
+		return profile.Endpoint
 	case "gs":
 		return withScheme(strings.TrimSuffix(e("STORAGE_EMULATOR_HOST"), "/"))
 	case "az":
@@ -34,37 +36,40 @@ func (e Env) Endpoint(scheme string) string {
 	return ""
 }
 
-// s3Endpoint follows https://docs.aws.amazon.com/sdkref/latest/guide/feature-ss-endpoints.html.
-func (e Env) s3Endpoint() string {
-	file := e.awsConfig()
-	name := cmp.Or(e("AWS_PROFILE"), e("AWS_DEFAULT_PROFILE"), "default")
-	section := "profile " + name
-	if name == "default" && !file.HasSection(section) {
-		section = name
+// Check returns an error if Endpoint cannot tell which service the environment names for a URL scheme,
+// because a file is invalid.
+func (e Env) Check(scheme string) error {
+	if scheme != "s3" {
+		return nil
 	}
-	profile := file.Section(section).KeysHash()
-	ignore := cmp.Or(e("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"), profile["ignore_configured_endpoint_urls"])
-	if strings.EqualFold(ignore, "true") {
-		return ""
-	}
-	configured := profile["endpoint_url"]
-	for _, setting := range file.Section("services " + profile["services"]).Key("s3").NestedValues() {
-		if key, value, _ := strings.Cut(setting, "="); strings.TrimSpace(key) == "endpoint_url" {
-			configured = strings.TrimSpace(value)
-		}
-	}
-	return cmp.Or(e("AWS_ENDPOINT_URL_S3"), e("AWS_ENDPOINT_URL"), configured)
+	_, err := e.AWSProfile("")
+	return err
 }
 
-// awsConfig returns the configuration file of the AWS CLI. One that cannot be read is empty, because the
-// client of a cluster needs none.
-func (e Env) awsConfig() *ini.File {
-	text, _ := os.ReadFile(cmp.Or(e("AWS_CONFIG_FILE"), filepath.Join("/", e("HOME"), ".aws", "config")))
-	file, err := ini.LoadSources(ini.LoadOptions{AllowNestedValues: true, SkipUnrecognizableLines: true}, text)
-	if err != nil {
-		return ini.Empty()
+var pathVariable = regexp.MustCompile(`\$(\w+|\{\w+\})`)
+
+// ExpandPath replaces the variables and a leading ~ in a path, as the providers' libraries for Python do.
+// No shell has done that if the path was set in a Dockerfile or a systemd unit.
+func (e Env) ExpandPath(path string) string {
+	path = pathVariable.ReplaceAllStringFunc(path, func(variable string) string {
+		return cmp.Or(e(strings.Trim(variable, "${}")), variable)
+	})
+	first, rest, _ := strings.Cut(path, "/")
+	name, isHome := strings.CutPrefix(first, "~")
+	if !isHome {
+		return path
 	}
-	return file
+	if name == "" && e("HOME") != "" {
+		return filepath.Join(e("HOME"), rest)
+	}
+	account, err := user.Current()
+	if name != "" {
+		account, err = user.Lookup(name)
+	}
+	if err != nil {
+		return path
+	}
+	return filepath.Join(account.HomeDir, rest)
 }
 
 func withScheme(endpoint string) string {

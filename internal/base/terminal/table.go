@@ -56,14 +56,14 @@ type Table struct {
 func (w *Writer) Table(columns ...Column) *Table { return &Table{w: w, columns: columns} }
 
 // Append adds a row. The row has one cell for each column, whether or not the column is shown. Missing
-// cells at the end of the row are empty.
+// cells at the end of the row are empty. Each cell is escaped, so only a [Multiline] has several lines.
 func (t *Table) Append(cells ...any) {
 	row := make(table.Row, len(t.columns))
 	for i := range row {
 		row[i] = ""
 	}
 	for i, cell := range cells {
-		row[i] = fmt.Sprint(cell)
+		row[i] = fmt.Sprint(escaped{cell})
 	}
 	t.rows = append(t.rows, row)
 }

@@ -1,8 +1,12 @@
 // Package terminal prints messages and tables that fit the width of a terminal.
 //
+// It escapes what a terminal would not show as text, so that the name of a file or a key cannot move the
+// cursor or hide a part of a message. It does so for a pipe too, whose output may reach a terminal later. Print with
+// [Fprintf] and [Fprintln], which also escape the line breaks in their arguments.
+//
 // Output that does not go to a terminal is never wrapped, so that a program such as grep finds each
 // message and each row on one line. Data that must arrive unchanged, such as a value, a token or JSON,
-// must not be written through this package.
+// must not be written through a [Writer].
 package terminal
 
 import (
@@ -56,18 +60,14 @@ func fileOf(stream any) *os.File {
 	return f
 }
 
-// Unwrap returns the writer to which w writes.
+// Unwrap returns the writer to which w writes. A progress bar needs it, to move the cursor.
 func (w *Writer) Unwrap() io.Writer { return w.out }
 
-// Write writes the lines in p, and wraps each line that is too long.
+// Write writes the lines in p. It escapes them as [Escape] does, except for tabs, and wraps those that are too long.
 func (w *Writer) Write(p []byte) (int, error) {
-	if w.Width == 0 {
-		return w.out.Write(p)
-	}
-	lines := strings.Split(string(p), "\n")
+	lines := strings.Split(escapeExcept(string(p), "\n\t"), "\n")
 	for i, line := range lines {
-		isProgressBar := strings.Contains(line, "\r") // which redraws itself, and so must stay on one line
-		if !isProgressBar && text.StringWidthWithoutEscSequences(line) > w.Width {
+		if w.Width > 0 && text.StringWidthWithoutEscSequences(line) > w.Width {
 			lines[i] = wrapMessage(line, w.Width)
 		}
 	}

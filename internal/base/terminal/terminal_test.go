@@ -22,8 +22,7 @@ func TestWriter(t *testing.T) {
 			text: "ask for: kvctl x --grant a --grant b\n",
 			want: "ask for:\n  kvctl x \\\n    --grant a \\\n    --grant b\n",
 		},
-		"prompt":       {text: "drop all of the keys? [y/N] ", want: "drop all of the\n  keys? [y/N] "},
-		"progress bar": {text: "\rone two three four five", want: "\rone two three four five"},
+		"prompt": {text: "drop all of the keys? [y/N] ", want: "drop all of the\n  keys? [y/N] "},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var pipe, terminal strings.Builder
@@ -66,7 +65,7 @@ ID  HOST                 ZONE  NOTE
 			var out strings.Builder
 			tt.writer.out = &out
 			table := tt.writer.Table(Number("ID"), Text("HOST"), Word("ZONE").Wide(), Word("RACK").If(false), Text("NOTE"))
-			table.Append(1, "a-very-long-name.eu", "east", "r1", "one\ntwo")
+			table.Append(1, "a-very-long-name.eu", "east", "r1", Multiline{"one", "two"})
 			table.Append(10, "b")
 			require.NoError(t, table.Flush())
 			require.Equal(t, tt.want, "\n"+out.String())

@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/json"
+	"fmt"
 	"log/slog"
 	"slices"
 	"strings"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/outage"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
@@ -36,6 +38,7 @@ type settings struct {
 	TokenFile           string        `json:"token_file"`
 	AllowPlaintextToken bool          `json:"allow_plaintext_token"`
 	TLS                 bool          `json:"tls"`
+	TLSVariable         string        `json:"kvd_tls"` // the text of KVD_TLS, unless the caller has chosen TLS
 	CA                  string        `json:"ca"`
 	Cert                string        `json:"cert"`
 	Key                 string        `json:"key"`
@@ -56,6 +59,25 @@ func (s settings) getenv(name string) string {
 	return ""
 }
 
+// resolve parses what Python has passed on as its user wrote it, so that the text means the same as in kvctl.
+func (s settings) resolve() (settings, error) {
+	useTLS, err := parse.Variable("KVD_TLS", s.TLSVariable, parse.Bool)
+	if err != nil {
+		return s, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
+	}
+	if useTLS {
+		s.TLS = true
+		s.Local = false // only a cluster has TLS, so one is meant even if its endpoints are missing
+	}
+	for _, path := range []*string{&s.TokenFile, &s.CA, &s.Cert, &s.Key} {
+		text := *path
+		if *path, err = parse.Path(text); err != nil {
+			return s, fmt.Errorf("%w: %s: %w", kvd.ErrInvalid, parse.Quote(text), err)
+		}
+	}
+	return s, nil
+}
+
 func (s settings) dial(ctx context.Context, name string, log *slog.Logger) (*core.Client, error) {
 	cfg, err := s.config(name, log)
 	if err != nil {
@@ -74,8 +96,8 @@ func (s settings) config(name string, log *slog.Logger) (_ core.Config, err erro
 		RequireTLS: s.RequireTLS, AllowPlaintextReads: s.AllowPlaintextReads,
 		ClientName: name, Logger: log,
 	}}
-	if s.Endpoints != "" {
-		cfg.Endpoints = strings.Split(s.Endpoints, ",")
+	if cfg.Endpoints, err = parse.Words(s.Endpoints); err != nil {
+		return cfg, fmt.Errorf("%w: endpoints %s: %w", kvd.ErrInvalid, parse.Quote(s.Endpoints), err)
 	}
 	cfg.Timeline = s.Timeline
 	cfg.Env = s.getenv
@@ -124,6 +146,10 @@ type backendSet struct {
 // fenced, and other namespaces may since have begun to serve its name, its URL or directories under that. So
 // acquire dials, and shares an older backend only if that has got the same answers.
 func (set *backendSet) acquire(ctx context.Context, s settings, name, id string) (*backend, error) {
+	s, err := s.resolve()
+	if err != nil {
+		return nil, err
+	}
 	isOwn := func(b *backend) bool { return b.id == id && b.key == s }
 	if b := set.share(isOwn, nil); b != nil {
 		return b, nil

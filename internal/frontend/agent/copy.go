@@ -30,6 +30,7 @@ func (c *conn) copy(ctx context.Context) error {
 	info, err := call(ctx, c.req.field(0), c.req.field(1), opts...)
 	c.resp.Result = info.Version
 	c.resp.recordKey(0, err)
+	c.noteChange(info.Version)
 	return nil
 }
 

@@ -50,5 +50,6 @@ func (c *conn) commit(context.Context) error {
 	defer c.closeFile()
 	err := c.writer.Close()
 	c.resp.Result = c.writer.Info().Version
+	c.noteChange(c.writer.Info().Version)
 	return err
 }

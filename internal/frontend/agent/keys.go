@@ -147,7 +147,7 @@ func (c *conn) put(ctx context.Context) error {
 		return err
 	}
 	results := c.backend.client.PutMany(ctx, entries, opts...)
-	c.resp.appendWrites(results)
+	c.appendWrites(results)
 	return nil
 }
 
@@ -201,14 +201,15 @@ func (c *conn) delete(ctx context.Context) error {
 		return err
 	}
 	results := c.backend.client.DeleteMany(ctx, c.req.fields, opts...)
-	c.resp.appendWrites(results)
+	c.appendWrites(results)
 	return nil
 }
 
-func (r *response) appendWrites(results []kvd.WriteResult) {
+func (c *conn) appendWrites(results []kvd.WriteResult) {
 	for i, result := range results {
-		r.append(result.Version)
-		r.recordKey(i, result.Err)
+		c.resp.append(result.Version)
+		c.resp.recordKey(i, result.Err)
+		c.noteChange(result.Version)
 	}
 }
 

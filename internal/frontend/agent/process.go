@@ -70,6 +70,9 @@ func start(socket string) error {
 	if err != nil {
 		return err
 	}
+	// Without its socket, a job's next connection would start another agent, which lacks the job's locks.
+	// systemd-tmpfiles deletes old files from the temporary directory, unless they have the sticky bit.
+	_ = os.Chmod(name, 0o700|os.ModeSticky) // some file systems have no modes
 	file, err := l.File()
 	if err != nil {
 		return err

@@ -161,6 +161,9 @@ type response struct {
 	More     bool        `json:"more,omitempty"`    // another part of the response follows
 	Interim  bool        `json:"interim,omitempty"` // it is no part of the response
 	Outage   string      `json:"outage,omitempty"`  // why the request waits for the origin
+
+	// Unflushed follows a change that awaits upload. See core.Client.Unflushed.
+	Unflushed uint64 `json:"unflushed,omitempty"`
 }
 
 func (r *response) reset() {
@@ -184,7 +187,8 @@ func (r *response) recordKey(index int, err error) {
 
 func (r *response) encode() ([]byte, error) {
 	binary.NativeEndian.PutUint32(r.buf, uint32(len(r.buf)-responseHeaderSize))
-	if r.Result == nil && r.Error == nil && r.Failures == nil && r.Logs == nil && !r.More && !r.Interim {
+	hasOutcome := r.Result != nil || r.Error != nil || r.Failures != nil || r.Unflushed != 0
+	if !hasOutcome && r.Logs == nil && !r.More && !r.Interim {
 		return r.buf, nil
 	}
 	trailer, err := json.Marshal(r)

@@ -212,6 +212,8 @@ type Record struct {
 	View    View   `json:"view,omitzero"`
 	// Cached lists what a cache held when the record was written.
 	Cached []CachedURL `json:"cached,omitempty"`
+	// Untagged means that the cache is known to have no tags, so that all of it can be fetched again.
+	Untagged bool `json:"untagged,omitempty"`
 }
 
 // A CachedURL is a URL of which a cache holds data.

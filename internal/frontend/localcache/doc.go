@@ -44,4 +44,5 @@
 //     then used through a descriptor, so whoever can rename or recreate a directory in /var/tmp gains nothing.
 //  2. Only the holder of a directory's lock changes or removes it.
 //  3. No directory is used from two hosts. See hosts.go.
+//  4. No build changes the data of a build that could not read it afterward. See generations.go.
 package localcache

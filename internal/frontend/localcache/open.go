@@ -18,7 +18,6 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin/cloud"
-	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
@@ -152,8 +151,7 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 // candidates yields the directories of the caches that may serve a store. The first does, unless the store needs a
 // [View] and that cache is in use with another. The order is the same for all clients of a View, and has no end.
 func candidates(root string, store Store) iter.Seq[string] {
-	// Builds share a cache only if each can serve the clients of the other.
-	prefix := CachePrefix + ShortName(store.Service, fmt.Sprint(layout.Version), fmt.Sprint(compat.Protocol.Min)) + "-"
+	prefix := servicePrefix(store.Service) + generation + "-"
 	return func(yield func(string) bool) {
 		for _, path := range Entries(root, prefix) {
 			record, _ := ReadRecord(path) // the cache decides

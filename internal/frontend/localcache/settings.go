@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"runtime"
 	"strings"
+
+	"github.com/kvd-io/kvd/internal/base/parse"
 )
 
 // The variables that configure the local cache. A process reads them when it starts one.
@@ -20,7 +22,7 @@ const (
 // DirRemedy is the remedy for a problem with [Root].
 const DirRemedy = "set " + DirVariable + " to a directory on a local disk with free space"
 
-// Root creates and returns the directory that holds this user's caches and logs. Everything in it is disposable. It
+// Root creates and returns the directory that holds this user's caches and logs. Only their tags are irreplaceable. It
 // depends neither on the home, which may be shared or small, nor on TMPDIR or the host's name, of which each job
 // or container may have its own.
 func Root() (string, error) {
@@ -28,7 +30,11 @@ func Root() (string, error) {
 		return "", errors.New("the local cache requires Linux; use a cluster, such as that of kvd dev")
 	}
 	parents := []string{"/var/tmp", "/tmp"}
-	if dir := os.Getenv(DirVariable); dir != "" {
+	dir, err := parse.Env(DirVariable, parse.Path)
+	if err != nil {
+		return "", fmt.Errorf("create the local cache: %w", err)
+	}
+	if dir != "" {
 		parents = []string{dir}
 	}
 	var first error

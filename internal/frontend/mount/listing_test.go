@@ -9,6 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -33,4 +35,24 @@ func TestAwaitListingOutlastsAnOutage(t *testing.T) {
 			require.ErrorIs(t, err, want, failure)
 		})
 	}
+}
+
+func TestFirstListingMayTakeLongToScan(t *testing.T) {
+	testutil.Bubble(t, func(t *testing.T) {
+		scan := func(ctx context.Context) (bool, error) {
+			for range 10 {
+				if !syncutil.Sleep(ctx, checkTimeout/4) {
+					return false, ctx.Err()
+				}
+				origin.ReportScanProgress(ctx)
+			}
+			return false, nil
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), 10*checkTimeout)
+		defer cancel()
+		var cfg Config
+		cfg.Logger = slog.New(slog.DiscardHandler)
+		_, err := awaitListing(ctx, scan, cfg)
+		require.NoError(t, err)
+	})
 }

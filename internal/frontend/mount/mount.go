@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
@@ -166,8 +167,14 @@ func check(ctx context.Context, fs *filesystem.FS, point Point, cfg Config) erro
 func awaitListing(ctx context.Context, list func(context.Context) (bool, error), cfg Config) (empty bool, err error) {
 	for {
 		attempt, cancel := context.WithTimeout(ctx, checkTimeout)
-		empty, err = list(attempt)
+		var scanning atomic.Bool
+		empty, err = list(core.WithScanProgress(attempt, func() { scanning.Store(true) }))
 		cancel()
+		if scanning.Load() && errors.Is(err, context.DeadlineExceeded) {
+			// No attempt may have time for the whole scan. The client itself fails one that stalls.
+			cfg.Logger.Info("scanning " + cfg.Source + ", which does not list in order")
+			empty, err = list(ctx)
+		}
 		mayBeOutage := errors.Is(err, kvd.ErrOriginUnavailable) || errors.Is(err, context.DeadlineExceeded)
 		if !mayBeOutage || !syncutil.Sleep(ctx, time.Second) {
 			return empty, err

@@ -9,13 +9,10 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
-	"unsafe"
 
 	"github.com/moby/sys/mountinfo"
 	"golang.org/x/sys/unix"
 
-	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 	"github.com/kvd-io/kvd/internal/frontend/mount/fuseconn"
 )
 
@@ -23,8 +20,6 @@ const (
 	device = "/dev/fuse"
 	// fsType is the type of a kvd mount in the mount table.
 	fsType = "fuse." + fuseconn.Subtype
-	// answerTimeout outlasts a restart of the serving process, and its own wait for the cluster.
-	answerTimeout = 15 * time.Second
 )
 
 // A Point is a mount point: a directory on which the file system is mounted, or is ready to be.
@@ -239,60 +234,6 @@ func fusermount() (string, error) {
 		return path, nil
 	}
 	return exec.LookPath("fusermount")
-}
-
-// Unmount removes the mount on p. It fails while programs use the mount, or if a writable one hangs. If
-// writes under the mount's URL were lost, or that cannot be ruled out, it removes the mount and returns an
-// error that says so.
-func (p Point) Unmount() error {
-	answer := make(chan error, 1)
-	go func() { answer <- p.checkLoss() }()
-	var loss error
-	select {
-	case loss = <-answer:
-	case <-time.After(answerTimeout):
-		// The request keeps the mount busy until this process exits.
-		return fmt.Errorf("unmount %s: its kvd mount does not answer; resume or kill that, and try again", p)
-	}
-	if err := p.unmount(0); err != nil {
-		return fmt.Errorf("%w; fuser -vm %s shows the programs that use it", err, p)
-	}
-	if loss != nil {
-		return fmt.Errorf("unmounted %s, but: %w", p, loss)
-	}
-	return nil
-}
-
-// checkLoss returns nil if the mount is read-only, or its process confirms that no writes were lost.
-func (p Point) checkLoss() error {
-	if slices.ContainsFunc(List(), func(e Entry) bool { return e.Path == p.path && e.readOnly }) {
-		return nil
-	}
-	report, err := p.lossReport()
-	switch {
-	case err != nil:
-		return fmt.Errorf("%w, because the mount had stopped or was another user's (%w); "+
-			"if it used a cluster, run kvctl flush on its URL", filesystem.ErrLossUnknown, err)
-	case report != "":
-		return errors.New(report)
-	}
-	return nil
-}
-
-// lossReport returns the mount's answer to [filesystem.LossIoctl].
-func (p Point) lossReport() (string, error) {
-	// The poller of package os would send the mount a request of its own.
-	fd, err := unix.Open(p.path, unix.O_RDONLY|unix.O_DIRECTORY|unix.O_CLOEXEC, 0)
-	if err != nil {
-		return "", err
-	}
-	defer func() { _ = unix.Close(fd) }()
-	var report [filesystem.LossReportSize]byte
-	_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(fd), filesystem.LossIoctl, uintptr(unsafe.Pointer(&report)))
-	if errno != 0 {
-		return "", errno
-	}
-	return unix.ByteSliceToString(report[:]), nil
 }
 
 // Find returns the point of the kvd mount on the directory path, which may have stopped.

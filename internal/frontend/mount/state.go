@@ -104,5 +104,6 @@ func (s *state) fileSystem() filesystem.State {
 		LockedHandles: s.lockedHandles[:],
 		BaseID:        s.generation << idBits,
 		RootNumber:    s.rootNumber,
+		Resumed:       s.point[0] != 0,
 	}
 }

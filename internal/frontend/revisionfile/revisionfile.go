@@ -15,12 +15,26 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // Is reports whether the name of a revision is the path or URL of a file. Tags and IDs have no slash.
 func Is(name string) bool { return strings.Contains(name, "/") }
+
+// resolve checks the name of a file as its user wrote it, and returns the URL or path that it stands for.
+func resolve(name string) (_ string, err error) {
+	if core.IsURL(name) {
+		_, err = objecturl.Parse(name)
+	} else {
+		name, err = parse.Path(name)
+	}
+	if err != nil {
+		return "", fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
+	}
+	return name, nil
+}
 
 // A Store reaches files in buckets in the same way as its program reaches the dataset, and so needs no
 // further credentials.
@@ -36,8 +50,12 @@ func (s Store) At(
 	if !Is(name) {
 		return c.At(ctx, name, opts...)
 	}
+	name, err := resolve(name)
+	if err != nil {
+		return nil, fmt.Errorf("read revision file: %w", err)
+	}
 	var view *core.Client
-	err := s.read(ctx, name, func(r io.Reader) (err error) {
+	err = s.read(ctx, name, func(r io.Reader) (err error) {
 		view, err = c.AtFile(ctx, r)
 		return err
 	})
@@ -74,6 +92,10 @@ func (s Store) Diff(
 // A job may need an existing file to resume, so Save never replaces one. It returns
 // [kvd.ErrAlreadyExists] unless the file has that very revision, as when several ranks save it.
 func (s Store) Save(ctx context.Context, c *core.Client, listing *core.Listing, name string) error {
+	name, err := resolve(name)
+	if err != nil {
+		return fmt.Errorf("save revision file: %w", err)
+	}
 	if listing.Len() == 0 {
 		return fmt.Errorf("save revision file %s: %w: the dataset has no objects", name, kvd.ErrNotFound)
 	}

@@ -28,6 +28,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/internal/base/terminal"
 )
 
 // PortStride is the distance between the ports of consecutive nodes if Config.Port is set.
@@ -439,7 +440,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		return errors.Join(fmt.Errorf("devcluster: node %d did not stop: %w", n.ID, ctx.Err()), n.Kill())
 	}
 	if err := n.wait(); err != nil {
-		return fmt.Errorf("devcluster: stop node %d: %w\n%s", n.ID, err, n.LogTail(10))
+		return fmt.Errorf("devcluster: stop node %d: %w\n%w", n.ID, err, n.logError())
 	}
 	return nil
 }
@@ -464,14 +465,17 @@ func (n *Node) AwaitServing(ctx context.Context) error {
 			return nil
 		}
 		if !n.Running() {
-			return fmt.Errorf("devcluster: node %d exited: %w\n%s", n.ID, n.wait(), n.LogTail(10))
+			return fmt.Errorf("devcluster: node %d exited: %w\n%w", n.ID, n.wait(), n.logError())
 		}
 		conn.ResetConnectBackoff()
 		if !syncutil.Sleep(ctx, 20*time.Millisecond) {
-			return fmt.Errorf("devcluster: node %d is not serving (%v): %w\n%s", n.ID, err, ctx.Err(), n.LogTail(10))
+			return fmt.Errorf("devcluster: node %d is not serving (%v): %w\n%w", n.ID, err, ctx.Err(), n.logError())
 		}
 	}
 }
+
+// logError returns the end of the node's log, for an error that the log may explain.
+func (n *Node) logError() error { return terminal.Lines(n.LogTail(10)) }
 
 // LogTail returns the last lines of the node's log.
 func (n *Node) LogTail(lines int) string {

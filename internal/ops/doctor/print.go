@@ -54,7 +54,7 @@ type printer struct{ w *terminal.Writer }
 
 func newPrinter(w io.Writer) printer { return printer{terminal.NewWriter(w)} }
 
-func (p printer) line(format string, args ...any) { fmt.Fprintf(p.w, format+"\n", args...) }
+func (p printer) line(format string, args ...any) { terminal.Fprintf(p.w, format+"\n", args...) }
 
 // flush prints a table after an empty line.
 func (p printer) flush(t *terminal.Table) {
@@ -211,12 +211,16 @@ func (p printer) cluster(c *Cluster) {
 					why = n.Reason
 				}
 			}
+			var details terminal.Multiline
+			if why != "" {
+				details = append(details, why)
+			}
 			for _, r := range path.Rails {
-				why = strings.TrimSpace(fmt.Sprintf("%s\nrail %s:%d to %s:%d", why, r.Device, r.Port, r.RemoteDevice, r.RemotePort))
+				details = append(details, fmt.Sprintf("rail %s:%d to %s:%d", r.Device, r.Port, r.RemoteDevice, r.RemotePort))
 			}
 			t.Append(n.ID, n.Address, yesNo(n.SameHost), by, yesNo(path.Usable),
 				formatLatency(path.P50), formatLatency(path.P99), formatLatency(path.Connect),
-				yesNo(path.Confidential), why)
+				yesNo(path.Confidential), details)
 		}
 	}
 	p.flush(t)

@@ -133,7 +133,7 @@ const (
 const nodeScript = `{
 dir=$(mktemp -d) || exit
 kvd start --data-dir "$dir/data" --shm-dir "$dir/shm" --memory 2GiB --shards 8 --http-listen off \
-	--prefault=false --log-level warn %s </dev/null &
+	--insecure --prefault=false --log-level warn %s </dev/null &
 node=$!
 exec 3<&0
 { cat <&3; kill -KILL $node; } >/dev/null 2>&1 &

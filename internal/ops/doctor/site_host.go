@@ -3,10 +3,11 @@ package doctor
 import (
 	"fmt"
 	"net"
-	"net/netip"
 	"regexp"
 	"strconv"
 	"strings"
+
+	"github.com/kvd-io/kvd/internal/base/parse"
 )
 
 const (
@@ -16,11 +17,8 @@ const (
 	maxPort = 65533
 )
 
-// Neither name may start with a hyphen, because the launcher would take it for an option.
-var (
-	userName = regexp.MustCompile(`^\w[\w.@-]*$`)
-	hostName = regexp.MustCompile(`^\w[\w.-]*$`)
-)
+// userName has no leading hyphen, because the launcher would take it for an option.
+var userName = regexp.MustCompile(`^\w[\w.@-]*$`)
 
 // A SiteHost says where a Site runs one node.
 type SiteHost struct {
@@ -34,7 +32,7 @@ type SiteHost struct {
 
 // ParseSiteHost parses [USER@]HOST[:PORT]. An IPv6 address needs brackets if a port follows.
 func ParseSiteHost(text string) (SiteHost, error) {
-	h := SiteHost{Name: text, Port: defaultPort}
+	h := SiteHost{Name: text}
 	if at := strings.LastIndexByte(text, '@'); at >= 0 {
 		h.User = text[:at]
 		h.Name = text[at+1:]
@@ -42,17 +40,12 @@ func ParseSiteHost(text string) (SiteHost, error) {
 			return SiteHost{}, fmt.Errorf("%q is not a user name", h.User)
 		}
 	}
-	if name, port, err := net.SplitHostPort(h.Name); err == nil {
-		h.Name = name
-		h.Port, err = strconv.Atoi(port)
-		if err != nil || h.Port < 1 || h.Port > maxPort {
-			return SiteHost{}, fmt.Errorf("%q is not a port between 1 and %d", port, maxPort)
-		}
-	} else if strings.HasPrefix(h.Name, "[") && strings.HasSuffix(h.Name, "]") {
-		h.Name = h.Name[1 : len(h.Name)-1]
+	var err error
+	if h.Name, h.Port, err = parse.Address(h.Name, defaultPort); err != nil {
+		return SiteHost{}, err
 	}
-	if _, err := netip.ParseAddr(h.Name); err != nil && !hostName.MatchString(h.Name) {
-		return SiteHost{}, fmt.Errorf("%q is not a host name or an IP address", h.Name)
+	if h.Port > maxPort {
+		return SiteHost{}, fmt.Errorf("%d is not a port between 1 and %d", h.Port, maxPort)
 	}
 	return h, nil
 }

@@ -186,6 +186,7 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 	case age >= overdueAge:
 		add(Degraded, UploadOverdue, "%s; kvctl -n %s flush shows the progress", state, shellword.Quote(name))
 	}
+	reasons = append(reasons, otherBlockedDirectories(b)...)
 	if lacking := b.GetPieces().GetLackingCopies(); lacking > 0 && b.GetLostChanges() == 0 {
 		add(Degraded, LackingCopies, "%s has too few copies of %s that its origin does not have yet; "+
 			"stop no other node until they are uploaded or copied, which needs a holder and a node with free disk space",
@@ -198,6 +199,35 @@ func CheckBacklog(b *kvdv1.Backlog) (reasons []Reason) {
 	if atLimit && !b.GetWritersWaiting() && !b.GetBlocked() {
 		add(Info, WritersWaiting, "%s, so new writes would wait; to absorb larger bursts, "+
 			"run kvctl namespace set %s --dirty-limit SIZE", state, shellword.Quote(name))
+	}
+	return reasons
+}
+
+// namedDirectories is the number of further blocked directories that a backlog's reasons name.
+const namedDirectories = 10
+
+// otherBlockedDirectories returns a reason for each directory that is blocked by another error than the
+// backlog's own, which is only the first. It leaves out outages and losses, which concern the whole backlog.
+func otherBlockedDirectories(b *kvdv1.Backlog) (reasons []Reason) {
+	named := map[string]bool{}
+	if b.GetBlocked() && b.GetLostChanges() == 0 {
+		named[b.GetError().GetMessage()] = true
+	}
+	for _, d := range b.GetDirectories() {
+		message := d.GetError().GetMessage()
+		if !d.GetBlocked() || named[message] || len(reasons) == namedDirectories {
+			continue
+		}
+		named[message] = true
+		code := UploadBlocked
+		switch d.GetError().GetDetail().GetReason() {
+		case kvdv1.ErrorDetail_REASON_ORIGIN_UNAVAILABLE, kvdv1.ErrorDetail_REASON_VALUE_LOST:
+			continue
+		case kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT:
+			code = UploadConflict
+		}
+		text := fmt.Sprintf("the uploads of %s are blocked: %s", d.GetUrl(), message)
+		reasons = append(reasons, Reason{Level: Degraded, Code: code, Text: text})
 	}
 	return reasons
 }

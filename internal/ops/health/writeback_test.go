@@ -59,3 +59,21 @@ func TestPiecesWithout(t *testing.T) {
 	cluster.Members = []*kvdv1.MemberStatus{{Node: restarting}}
 	require.Equal(t, needed, PiecesWithout(cluster, 2))
 }
+
+func TestEachBlockedDirectoryIsNamed(t *testing.T) {
+	failure := func(reason kvdv1.ErrorDetail_Reason, message string) *kvdv1.ItemError {
+		return &kvdv1.ItemError{Detail: &kvdv1.ErrorDetail{Reason: reason}, Message: message}
+	}
+	denied := failure(kvdv1.ErrorDetail_REASON_ORIGIN_DENIED, "a is denied")
+	b := &kvdv1.Backlog{Namespace: "runs", Changes: 4, LimitBytes: 1, Error: denied, Blocked: true}
+	b.Directories = []*kvdv1.DirectoryBacklog{
+		{Url: "s3://b/a/", Blocked: true, Error: denied},
+		{Url: "s3://b/", Blocked: true, Error: denied, WaitsFor: "s3://b/a/"},
+		{Url: "s3://b/c/", Blocked: true, Error: failure(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT, "c has changed")},
+		{Url: "s3://b/d/", Error: failure(kvdv1.ErrorDetail_REASON_NOT_READY, "d is being retried")},
+	}
+	reasons := CheckBacklog(b)
+	require.Len(t, reasons, 2)
+	require.Equal(t, []Code{UploadBlocked, UploadConflict}, []Code{reasons[0].Code, reasons[1].Code})
+	require.Contains(t, reasons[1].Text, "c has changed")
+}

@@ -2,8 +2,8 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -41,9 +41,13 @@ func (a *Client) Evict(ctx context.Context, url string, opts EvictOptions) ([]st
 		resp, err = r.Cluster.EvictURL(ctx, &kvdv1.EvictURLRequest{Url: url, Force: opts.Force})
 		return conn.Idempotent(conn.FromRPC(r.Addr, err))
 	})
-	if failures := resp.GetFailures(); len(failures) > 0 {
-		return nil, fmt.Errorf("evict: %w: these may still have the data; repair or remove them, and evict again:\n%s",
-			kvd.ErrUnavailable, strings.Join(failures, "\n"))
+	var failures []error
+	for _, failure := range resp.GetFailures() {
+		failures = append(failures, errors.New(failure))
+	}
+	if len(failures) > 0 {
+		return nil, fmt.Errorf("evict: %w: these may still have the data; repair or remove them, and evict again:\n%w",
+			kvd.ErrUnavailable, errors.Join(failures...))
 	}
 	return resp.GetOrigins(), err
 }

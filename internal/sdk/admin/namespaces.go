@@ -255,6 +255,7 @@ func (a *Client) UpdateNamespace(ctx context.Context, name string, u NamespaceUp
 // DropNamespace permanently deletes a namespace and its keys, but never the objects in its origin.
 // The name can be reused at once. Nodes close its sessions and free its memory and disk space in
 // the background. It returns [kvd.ErrConflict] if the origin lacks some of the namespace's writes.
+// The grants on its name stay, unless [Client.RemoveGrants] has been called first.
 func (a *Client) DropNamespace(ctx context.Context, name string) error {
 	return a.dropNamespace(ctx, name, false)
 }

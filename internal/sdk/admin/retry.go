@@ -315,7 +315,7 @@ func (a *Client) callAndDiagnose(ctx context.Context, addr string, shard uint32,
 	case conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_NOT_LEADER && conn.LeaderHint(err) == 0:
 		text = e.Message
 	case e.TimedOut && status != nil:
-		text = fmt.Sprintf("node at %s: %s", addr, describeLeaderWait(status, shard))
+		text = fmt.Sprintf("%s: %s", conn.NodeName(addr), describeLeaderWait(status, shard))
 	default:
 		return err
 	}

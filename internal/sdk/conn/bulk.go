@@ -65,7 +65,7 @@ func (p *Pool) dialAuxiliary(ctx context.Context, addr string) (_ *auxiliary, er
 	defer cancel()
 	if !ping(ctx, aux) {
 		_ = aux.Close()
-		return nil, fmt.Errorf("%w: node at %s did not accept another connection", kvd.ErrUnavailable, addr)
+		return nil, fmt.Errorf("%w: %s did not accept another connection", kvd.ErrUnavailable, NodeName(addr))
 	}
 	return aux, nil
 }

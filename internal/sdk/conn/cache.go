@@ -3,6 +3,7 @@ package conn
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"time"
 
@@ -22,8 +23,12 @@ const minFetchRate = 256 << 10
 
 var errMalformed = errors.New("the node's cache response does not match the request")
 
+// ErrOriginTimeout ends a request whose node has been waiting for the origin for too long. Another node
+// would only wait for the same origin.
+var ErrOriginTimeout = fmt.Errorf("%w: %w", kvd.ErrOriginUnavailable, context.DeadlineExceeded)
+
 // CacheCall is one request to a node's Cache service. The request does not time out while the node
-// keeps sending heartbeats.
+// keeps sending heartbeats, unless it has an origin timeout.
 type CacheCall struct {
 	ctx       context.Context
 	client    kvdv1.CacheClient
@@ -31,14 +36,27 @@ type CacheCall struct {
 	fetches   *fetchStreams
 	silence   time.Duration
 	watchdog  *watchdog
+
+	originTimeout time.Duration
+	progressed    time.Time // when the node last sent more than a heartbeat
 }
 
 // CallCache runs f and classifies its error. The call fails if the node sends nothing for the given
-// duration.
-func (r *Remote) CallCache(ctx context.Context, silence time.Duration, f func(*CacheCall) error) error {
+// duration. If originTimeout is not zero, a lookup, read or listing also fails if the node sends only heartbeats
+// for that long.
+func (r *Remote) CallCache(ctx context.Context, silence, originTimeout time.Duration, f func(*CacheCall) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	call := &CacheCall{ctx, r.Cache, r.Revisions, &r.fetches, silence, newWatchdog(r, silence, cancel)}
+	call := &CacheCall{
+		ctx:           ctx,
+		client:        r.Cache,
+		revisions:     r.Revisions,
+		fetches:       &r.fetches,
+		silence:       silence,
+		watchdog:      newWatchdog(r, silence, cancel),
+		originTimeout: originTimeout,
+		progressed:    time.Now(),
+	}
 	defer call.watchdog.Stop()
 	err := f(call)
 	if err != nil && ctx.Err() != nil {
@@ -48,6 +66,18 @@ func (r *Remote) CallCache(ctx context.Context, silence time.Duration, f func(*C
 		return err
 	}
 	return FromRPC(r.Addr, err)
+}
+
+// noteResponse returns ErrOriginTimeout if the node has shown no progress for the origin timeout.
+func (c *CacheCall) noteResponse(isProgress bool) error {
+	switch {
+	case c.originTimeout == 0:
+	case isProgress:
+		c.progressed = time.Now()
+	case time.Since(c.progressed) >= c.originTimeout:
+		return ErrOriginTimeout
+	}
+	return nil
 }
 
 // receive returns the stream's first response that is not a heartbeat.
@@ -71,6 +101,7 @@ func (c *CacheCall) Describe(req *kvdv1.DescribeRequest, waiting func()) (*kvdv1
 		resp, err := stream.Recv()
 		if err == nil && !resp.GetDone() {
 			waiting()
+			err = c.noteResponse(false)
 		}
 		return resp, err
 	})
@@ -81,20 +112,30 @@ func (c *CacheCall) Describe(req *kvdv1.DescribeRequest, waiting func()) (*kvdv1
 }
 
 // Browse passes the pages of the origin's listing to yield until that returns false. The time that
-// yield takes does not count as silence.
-func (c *CacheCall) Browse(req *kvdv1.BrowseRequest, yield func(*kvdv1.BrowseResponse) bool) error {
+// yield takes does not count as silence. It calls scanning when a heartbeat shows that a scan has advanced.
+func (c *CacheCall) Browse(req *kvdv1.BrowseRequest, scanning func(), yield func(*kvdv1.BrowseResponse) bool) error {
 	stream, err := c.client.Browse(c.ctx, req)
 	if err != nil {
 		return err
 	}
+	var scanned uint64
 	for {
 		resp, err := stream.Recv()
 		if err != nil {
 			return err
 		}
 		c.watchdog.Stop()
-		if !yield(resp) || resp.GetDone() {
+		isPage := len(resp.GetItems()) > 0 || resp.GetDone()
+		if isPage && (!yield(resp) || resp.GetDone()) {
 			return nil
+		}
+		advanced := resp.GetScannedPages() > scanned
+		if advanced {
+			scanned = resp.GetScannedPages()
+			scanning()
+		}
+		if err := c.noteResponse(isPage || advanced); err != nil {
+			return err
 		}
 		c.watchdog.Reset(c.silence)
 	}
@@ -106,7 +147,13 @@ func (c *CacheCall) GetVersioning(req *kvdv1.GetVersioningRequest) (*kvdv1.GetVe
 	if err != nil {
 		return nil, err
 	}
-	return receive(c, stream.Recv)
+	return receive(c, func() (*kvdv1.GetVersioningResponse, error) {
+		resp, err := stream.Recv()
+		if err == nil {
+			err = c.noteResponse(resp.GetDone())
+		}
+		return resp, err
+	})
 }
 
 // RunJob passes each state of a job, including the final one, to progress. It returns the last response.

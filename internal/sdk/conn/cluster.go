@@ -124,7 +124,7 @@ func (p *Pool) Status(ctx context.Context, addr string) (*kvdv1.StatusResponse, 
 		return nil, noCluster(addr)
 	}
 	if err := p.Bind(resp.GetClusterId()); err != nil {
-		return nil, fmt.Errorf("node at %s: %w", addr, err)
+		return nil, fmt.Errorf("%s: %w", NodeName(addr), err)
 	}
 	return resp, nil
 }
@@ -133,11 +133,11 @@ func (p *Pool) Status(ctx context.Context, addr string) (*kvdv1.StatusResponse, 
 // It applies to a node that has accepted a request, and so has not found the client too old.
 func CheckProtocol(addr string, newest uint32) error {
 	common := min(newest, compat.Protocol.Max)
-	return compat.CheckProtocol("the "+nodeName(addr), compat.Only(common), "this client", compat.Protocol)
+	return compat.CheckProtocol("the "+NodeName(addr), compat.Only(common), "this client", compat.Protocol)
 }
 
 func noCluster(addr string) error {
-	return &Error{Class: kvd.ErrUnavailable, Message: fmt.Sprintf("node at %s has not joined a cluster yet", addr)}
+	return &Error{Class: kvd.ErrUnavailable, Message: fmt.Sprintf("%s has not joined a cluster yet", NodeName(addr))}
 }
 
 // Discover binds an unbound Pool to the cluster that its endpoints report. It returns nil on

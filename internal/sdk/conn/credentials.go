@@ -20,6 +20,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/base/pki"
 )
 
@@ -62,7 +63,7 @@ func (p *KeyPair) Load() (*tls.Certificate, error) {
 	err := errors.Join(cerr, kerr)
 	if err == nil {
 		var pair tls.Certificate
-		if pair, err = tls.LoadX509KeyPair(p.CertFile, p.KeyFile); err == nil {
+		if pair, err = pki.LoadKeyPair(p.CertFile, p.KeyFile); err == nil {
 			p.mu.stamps, p.mu.good = now, &pair
 		}
 	}
@@ -74,14 +75,9 @@ func (p *KeyPair) Load() (*tls.Certificate, error) {
 
 // ReadCAs returns the certificates in a PEM file.
 func ReadCAs(file string) (*x509.CertPool, error) {
-	pem, err := os.ReadFile(file)
-	if err != nil {
-		return nil, fmt.Errorf("%w: read CA file: %w; set KVD_CA to the cluster's ca.crt", kvd.ErrInvalid, err)
-	}
 	pool := x509.NewCertPool()
-	if !pool.AppendCertsFromPEM(pem) {
-		return nil, fmt.Errorf("%w: CA file %s contains no PEM certificate; set KVD_CA to the cluster's ca.crt",
-			kvd.ErrInvalid, file)
+	if err := pki.AddCAs(pool, file); err != nil {
+		return nil, fmt.Errorf("%w: %w; set KVD_CA to the cluster's ca.crt", kvd.ErrInvalid, err)
 	}
 	return pool, nil
 }
@@ -156,7 +152,7 @@ func newBearer(cfg *Config) (*bearer, error) {
 		return nil, nil
 	}
 	b := &bearer{file: cfg.TokenFile, secret: rand.Text(), log: cfg.Logger}
-	b.mu.token = cfg.Token
+	b.mu.token = strings.TrimSpace(cfg.Token)
 	if b.file != "" {
 		if err := b.readLocked(); err != nil {
 			return nil, err
@@ -166,7 +162,7 @@ func newBearer(cfg *Config) (*bearer, error) {
 		}
 		return b, nil
 	}
-	return b, checkToken("the configuration", cfg.Token)
+	return b, checkToken("the configuration", b.mu.token)
 }
 
 // jwtPrefix starts every JSON Web Token. It encodes the start of a JSON object.
@@ -180,17 +176,28 @@ func SecretFileWarning(file string) string {
 		return ""
 	}
 	// Kubernetes shows a service account's token to all users of its pod, and nobody can change that.
-	if content, _ := os.ReadFile(file); strings.HasPrefix(string(content), jwtPrefix) {
+	if content, _ := parse.ReadText(file); strings.HasPrefix(string(content), jwtPrefix) {
 		return ""
 	}
 	return fmt.Sprintf("%s has mode %04o and is accessible to other users; run chmod 600 %s and replace the secret",
 		file, info.Mode().Perm(), file)
 }
 
+// maxTokenSize leaves ample room for the token of a Kubernetes service account, which has about 1 KiB.
+const maxTokenSize = 16 << 10
+
 // checkToken rejects tokens that are not valid in an HTTP header.
 func checkToken(from, token string) error {
+	switch {
+	case token == "":
+		return fmt.Errorf("%w: token from %s is empty", kvd.ErrInvalid, from)
+	case len(token) > maxTokenSize:
+		return fmt.Errorf("%w: token from %s has %d bytes, but the limit is %d",
+			kvd.ErrInvalid, from, len(token), maxTokenSize)
+	}
 	if i := strings.IndexFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }); i >= 0 {
-		return fmt.Errorf("%w: token from %s has an invalid character at byte %d; a token is printable ASCII without spaces",
+		return fmt.Errorf("%w: token from %s has an invalid character at byte %d; "+
+			"a token is one line of ASCII without spaces",
 			kvd.ErrInvalid, from, i)
 	}
 	return nil
@@ -201,15 +208,12 @@ func (b *bearer) readLocked() error {
 	of, err := stampOf(b.file)
 	var content []byte
 	if err == nil {
-		content, err = os.ReadFile(b.file)
+		content, err = parse.ReadText(b.file)
 	}
 	if err != nil {
 		return fmt.Errorf("%w: read token file: %w", kvd.ErrInvalid, err)
 	}
 	token := strings.TrimSpace(string(content))
-	if token == "" {
-		return fmt.Errorf("%w: token file %s is empty", kvd.ErrInvalid, b.file)
-	}
 	if err := checkToken("file "+b.file, token); err != nil {
 		return err
 	}

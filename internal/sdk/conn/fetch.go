@@ -170,6 +170,9 @@ func (c *CacheCall) exchange(
 		if resp.GetDone() {
 			return nil
 		}
+		if err := c.noteResponse(len(resp.GetResults()) > 0); err != nil {
+			return err
+		}
 		c.watchdog.Reset(c.silence)
 	}
 }

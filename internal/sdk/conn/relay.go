@@ -17,8 +17,9 @@ import (
 )
 
 // A client may be able to reach an endpoint but not the addresses that the nodes advertise, as with
-// kubectl port-forward. The Pool then tunnels its connections through that endpoint. This happens
-// below gRPC, so every RPC works unchanged and TLS stays end to end.
+// kubectl port-forward. The Pool then tunnels its connections through that endpoint. It does the same
+// if a path that has worked breaks, once its user has found a Detour. This happens below gRPC, so every
+// RPC works unchanged and TLS stays end to end.
 
 const (
 	// relayDelay is how long a direct connection is tried before a tunnel is tried as well. Waiting
@@ -35,12 +36,50 @@ const (
 type reachability struct {
 	// direct is set once a direct connection succeeds. A later failure then most likely means that
 	// the node is down, and thousands of clients must not all ask one endpoint for a tunnel to it.
+	// Only Reconnect clears it.
 	direct   atomic.Bool
 	relayed  atomic.Bool               // the latest connection is a tunnel
 	socket   socket                    // the latest connection
 	failedAt atomic.Pointer[time.Time] // when a tunnel last failed to open
+	detour   atomic.Pointer[Detour]    // from the latest call of Reconnect
 
 	auxiliaries *connpool.Pool[*auxiliary]
+}
+
+// A Detour is a way to reach a node through another.
+type Detour struct {
+	Via *Remote
+	// Address is where Via finds the node. Via connects only to the addresses that members advertise, and
+	// the client may know the node by another.
+	Address string
+}
+
+// CanRelay reports whether the Pool opens its connections itself, which a tunnel requires.
+func (p *Pool) CanRelay() bool { return p.cfg.Connect == nil }
+
+// PingThrough reports whether r answers through a temporary tunnel. That the tunnel opens is not enough,
+// because the kernel of a hung process accepts connections too.
+func (p *Pool) PingThrough(ctx context.Context, r *Remote, d Detour) bool {
+	tunnel := p.openTunnel(ctx, d)
+	if tunnel == nil {
+		return false
+	}
+	defer tunnel.end()
+	cc, err := p.newClient(r.Addr, func(context.Context, string) (net.Conn, error) { return tunnel, nil })
+	if err != nil {
+		return false
+	}
+	defer func() { _ = cc.Close() }()
+	return ping(ctx, cc)
+}
+
+// Reconnect is like Disconnect, but the next connection takes the detour unless a direct one succeeds at once.
+func (r *Remote) Reconnect(d Detour) {
+	r.reach.detour.Store(&d)
+	r.reach.failedAt.Store(nil)
+	r.reach.direct.Store(false)
+	r.Disconnect()
+	r.cc.(*grpc.ClientConn).ResetConnectBackoff()
 }
 
 // Relayed reports whether the latest connection to r is a tunnel through another node.
@@ -58,11 +97,11 @@ func (p *Pool) dial(ctx context.Context, addr string) (net.Conn, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, p.cfg.ConnectTimeout)
 	defer cancel() // also called by the first of two attempts that succeeds
-	via := p.relayFor(r)
-	if via == nil {
+	detour := p.detourTo(r)
+	if detour == nil {
 		return p.dialDirect(ctx, r)
 	}
-	var tunnel net.Conn
+	var tunnel *tunnel
 	directDone := make(chan struct{})
 	tunnelDone := make(chan struct{})
 	go func() {
@@ -71,7 +110,7 @@ func (p *Pool) dial(ctx context.Context, addr string) (net.Conn, error) {
 		case <-directDone:
 		case <-time.After(relayDelay):
 		}
-		tunnel = p.openTunnel(ctx, via, r)
+		tunnel = p.openTunnel(ctx, *detour)
 		if tunnel != nil {
 			cancel()
 		}
@@ -90,13 +129,17 @@ func (p *Pool) dial(ctx context.Context, addr string) (net.Conn, error) {
 		_ = tunnel.Close()
 		return direct, nil
 	}
-	r.reach.socket.Store(&tunnel)
+	r.reach.socket.Store(&tunnel.Conn)
 	r.reach.relayed.Store(true)
+	go func() {
+		defer tunnel.end() // the next connection is then a direct one
+		p.awaitDirect(tunnel.life, r)
+	}()
 	if !p.relaying.Swap(true) {
-		p.cfg.Logger.Warn("cannot reach some nodes directly; relaying their requests through an endpoint, "+
-			"which is slower", slog.String("unreachable", r.Addr), slog.String("endpoint", via.Addr))
+		p.cfg.Logger.Warn("cannot reach some nodes directly; relaying their requests through another node, "+
+			"which is slower", slog.String("unreachable", r.Addr), slog.String("endpoint", detour.Via.Addr))
 	}
-	return tunnel, nil
+	return tunnel.Conn, nil
 }
 
 // dialSocket connects to addr, and records the connection in latest.
@@ -121,39 +164,51 @@ func (p *Pool) dialDirect(ctx context.Context, r *Remote) (net.Conn, error) {
 	return c, err
 }
 
-// relayFor returns a directly connected endpoint that can relay a connection to r, or nil.
-func (p *Pool) relayFor(r *Remote) *Remote {
+// detourTo returns a way to reach r through a directly connected node, or nil.
+func (p *Pool) detourTo(r *Remote) *Detour {
 	if at := r.reach.failedAt.Load(); r.reach.direct.Load() || (at != nil && time.Since(*at) < relayRetry) {
 		return nil
+	}
+	if d := r.reach.detour.Load(); d != nil && d.Via.connectedDirectly() {
+		return d
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, addr := range p.cfg.Endpoints {
-		via := p.mu.remotes[addr]
-		if via != nil && via.reach.direct.Load() && via.cc.(*grpc.ClientConn).GetState() == connectivity.Ready {
-			return via
+		if via := p.mu.remotes[addr]; via != nil && via.connectedDirectly() {
+			return &Detour{Via: via, Address: r.Addr}
 		}
 	}
 	return nil
 }
 
-// openTunnel returns a connection to r relayed by the endpoint passed as via, or nil on failure.
-// ctx bounds only the setup.
-func (p *Pool) openTunnel(ctx context.Context, via, r *Remote) net.Conn {
+func (r *Remote) connectedDirectly() bool {
+	return r.reach.direct.Load() && r.cc.(*grpc.ClientConn).GetState() == connectivity.Ready
+}
+
+// A tunnel is a connection that another node relays.
+type tunnel struct {
+	net.Conn
+	life context.Context // done once either side has closed the connection
+	end  context.CancelFunc
+}
+
+// openTunnel returns nil on failure. ctx bounds only the setup.
+func (p *Pool) openTunnel(ctx context.Context, d Detour) *tunnel {
 	if ctx.Err() != nil {
 		return nil
 	}
 	life, end := context.WithCancel(context.Background())
 	unbind := context.AfterFunc(ctx, end)
-	bound := boundConn{via.cc, p.binding.Load(), via.Addr, p.Renewal, p.bearer}
+	bound := boundConn{d.Via.cc, p.binding.Load(), d.Via.Addr, p.Renewal, p.bearer}
 	stream, err := kvdv1.NewRelayClient(bound).Tunnel(life)
 	if err == nil {
-		_ = stream.Send(&kvdv1.TunnelRequest{Address: r.Addr}) // Recv reports the failure
+		_ = stream.Send(&kvdv1.TunnelRequest{Address: d.Address}) // Recv reports the failure
 		_, err = stream.Recv()
 	}
 	if !unbind() || err != nil {
 		end()
-		p.cfg.Logger.Debug("failed to open tunnel", slog.String("to", r.Addr), slog.Any("err", err))
+		p.cfg.Logger.Debug("failed to open tunnel", slog.String("to", d.Address), slog.Any("err", err))
 		return nil
 	}
 	local, remote := net.Pipe()
@@ -161,14 +216,13 @@ func (p *Pool) openTunnel(ctx context.Context, via, r *Remote) net.Conn {
 	for _, task := range []func(){
 		func() { _, _ = io.Copy(tunnelWriter{stream}, remote) },
 		func() { copyResponses(remote, stream) },
-		func() { p.awaitDirect(life, r) },
 	} {
 		go func() {
 			defer end() // close the tunnel as soon as any of its goroutines exits
 			task()
 		}()
 	}
-	return local
+	return &tunnel{Conn: local, life: life, end: end}
 }
 
 // awaitDirect blocks until r can be reached directly or ctx is done, so that a brief network

@@ -189,6 +189,8 @@ func (f setupFailure) classify(addr string) *Error {
 			addr, strings.TrimPrefix(alert.Error(), "tls: "))
 	case f.step == stepDial, f.step == stepHandshake && !broken:
 		return f.unreachable(addr)
+	case addr == LocalEndpoint: // which has neither a port nor TLS
+		return fail(kvd.ErrUnavailable, "%s did not accept a connection; see kvd status", NodeName(addr))
 	case os.IsTimeout(f.err), errors.Is(f.err, net.ErrClosed): // gRPC closes the connection itself on timeout
 		return fail(kvd.ErrUnavailable, "node at %s did not respond in time; check that this is a kvd gRPC port", addr)
 	}
@@ -214,7 +216,11 @@ func (f setupFailure) unreachable(addr string) *Error {
 	lookup, ok := errors.AsType[*net.DNSError](f.err)
 	unknownHost := ok && lookup.IsNotFound
 	e.Misconfigured = e.Refused || plaintext || untrusted || unknownHost
-	e.Message = fmt.Sprintf("node at %s cannot be reached: %s", addr, e.cause)
+	name := "node at " + addr // a user may have typed LocalEndpoint, at which nothing listens
+	if dial, ok := errors.AsType[*net.OpError](f.err); ok && dial.Net == "unix" {
+		name = NodeName(addr)
+	}
+	e.Message = fmt.Sprintf("%s cannot be reached: %s", name, e.cause)
 	if call, ok := errors.AsType[*os.SyscallError](f.err); ok {
 		e.cause = call.Err.Error()
 	}

@@ -84,7 +84,7 @@ func FromRPC(addr string, err error) error {
 	}
 	st, ok := status.FromError(err)
 	if !ok {
-		return &Error{Class: kvd.ErrUnavailable, Message: fmt.Sprintf("node at %s: %v", addr, err), Ambiguous: true}
+		return &Error{Class: kvd.ErrUnavailable, Message: fmt.Sprintf("%s: %v", NodeName(addr), err), Ambiguous: true}
 	}
 	for _, d := range st.Details() {
 		if detail, ok := d.(*kvdv1.ErrorDetail); ok {
@@ -97,8 +97,8 @@ func FromRPC(addr string, err error) error {
 // LocalEndpoint stands for the address of the local cache, which has only a Unix socket.
 const LocalEndpoint = "127.0.0.1:1"
 
-// nodeName returns what an error calls the node at addr.
-func nodeName(addr string) string {
+// NodeName returns what an error calls the node at addr.
+func NodeName(addr string) string {
 	if addr == LocalEndpoint {
 		return "local cache"
 	}
@@ -112,7 +112,7 @@ func FromDetail(addr string, detail *kvdv1.ErrorDetail, message string) error {
 		class = kvd.ErrUnavailable
 	}
 	return &Error{
-		Class: class, Detail: detail, Message: fmt.Sprintf("%s: %s", nodeName(addr), message),
+		Class: class, Detail: detail, Message: fmt.Sprintf("%s: %s", NodeName(addr), message),
 		Ambiguous: errors.Is(class, kvd.ErrOutcomeUnknown), reported: message,
 	}
 }
@@ -130,29 +130,29 @@ func fromCode(addr string, st *status.Status) error {
 	msg := st.Message()
 	switch st.Code() {
 	case codes.Canceled:
-		return fail(context.Canceled, "%s: canceled", nodeName(addr))
+		return fail(context.Canceled, "%s: canceled", NodeName(addr))
 	case codes.DeadlineExceeded:
 		err := timedOut(addr)
 		err.Ambiguous = true
 		return err
 	case codes.Unavailable:
-		err := fail(kvd.ErrUnavailable, "node at %s closed the connection or cannot be reached: %s", addr, msg)
+		err := fail(kvd.ErrUnavailable, "%s closed the connection or cannot be reached: %s", NodeName(addr), msg)
 		err.cause = msg
 		return err
 	case codes.Unimplemented:
 		return fail(kvd.ErrIncompatible, "server at %s is not a kvd node or does not support this RPC (%s)", addr, msg)
 	case codes.Unauthenticated, codes.PermissionDenied:
-		return fail(kvd.ErrDenied, "%s: %s", nodeName(addr), msg)
+		return fail(kvd.ErrDenied, "%s: %s", NodeName(addr), msg)
 	case codes.ResourceExhausted:
-		return fail(kvd.ErrExhausted, "%s: %s", nodeName(addr), msg)
+		return fail(kvd.ErrExhausted, "%s: %s", NodeName(addr), msg)
 	case codes.InvalidArgument, codes.OutOfRange:
-		return fail(kvd.ErrInvalid, "%s: %s", nodeName(addr), msg)
+		return fail(kvd.ErrInvalid, "%s: %s", NodeName(addr), msg)
 	case codes.DataLoss:
-		return fail(kvd.ErrCorrupt, "%s: %s", nodeName(addr), msg)
+		return fail(kvd.ErrCorrupt, "%s: %s", NodeName(addr), msg)
 	case codes.Internal, codes.Unknown:
-		return fail(kvd.ErrUnavailable, "%s: %s", nodeName(addr), msg)
+		return fail(kvd.ErrUnavailable, "%s: %s", NodeName(addr), msg)
 	default:
-		return fail(kvd.ErrUnavailable, "node at %s: %s: %s", addr, st.Code(), msg)
+		return fail(kvd.ErrUnavailable, "%s: %s: %s", NodeName(addr), st.Code(), msg)
 	}
 }
 
@@ -168,5 +168,5 @@ func ambiguous(st *status.Status) bool {
 
 func timedOut(addr string) *Error {
 	const cause = "did not respond in time"
-	return &Error{Class: kvd.ErrUnavailable, Message: "node at " + addr + " " + cause, TimedOut: true, cause: cause}
+	return &Error{Class: kvd.ErrUnavailable, Message: NodeName(addr) + " " + cause, TimedOut: true, cause: cause}
 }

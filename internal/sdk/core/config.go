@@ -5,13 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/base/storeenv"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -40,6 +41,9 @@ type Config struct {
 	// Env, if set, is the environment of the user whose URL the Client opens. The Client changes nothing if
 	// that names another service for the URL than the cluster uses.
 	Env storeenv.Env
+	// OriginTimeout, if not zero, is how long a node may wait for the origin without progress before a lookup,
+	// read or listing fails. CallTimeout does not limit that wait, because a job should outlast a slow origin.
+	OriginTimeout time.Duration
 }
 
 // LocalEndpoint stands for the address of the local cache in Config.Endpoints.
@@ -47,6 +51,10 @@ const LocalEndpoint = conn.LocalEndpoint
 
 // WithDefaults returns a copy of c with defaults for its unset fields. Dial calls it automatically.
 func (c Config) WithDefaults() Config {
+	// A program may have split a list at its commas only. If this fails, Validate names the entry.
+	if endpoints, err := parse.Words(strings.Join(c.Endpoints, ",")); err == nil {
+		c.Endpoints = endpoints
+	}
 	c.Namespace = cmp.Or(c.Namespace, "default")
 	if c.ClientName == "" {
 		c.ClientName = defaultClientName()
@@ -80,11 +88,15 @@ func (c Config) Validate() error {
 		errs = append(errs, fmt.Errorf("%w: ReadAheadBytes must not be negative", kvd.ErrInvalid))
 	}
 	for _, e := range c.Endpoints {
-		if _, _, err := net.SplitHostPort(e); err != nil {
-			errs = append(errs, fmt.Errorf("%w: endpoint %q must be host:port (%v)", kvd.ErrInvalid, e, err))
+		if _, _, err := parse.Address(e, 0); err != nil {
+			errs = append(errs, fmt.Errorf("%w: endpoint %w; it must be host:port, such as node1:7400", kvd.ErrInvalid, err))
 		}
 	}
 	if _, err := conn.ParseTimeline(c.Timeline); err != nil {
+		errs = append(errs, err)
+	}
+	errs = append(errs, checkSize("cluster ID or transport", c.ClusterID, c.Transport))
+	if _, err := c.waitsForUploads(); err != nil {
 		errs = append(errs, err)
 	}
 	if c.Consistency > kvd.Stale {
@@ -169,6 +181,7 @@ func (c Config) sessionConfig() session.Config {
 		PoolBytes:           c.ReadAheadBytes + c.Machine.ClientBytes()/2, // the rest is for the reads in progress
 		DialTimeout:         c.DialTimeout,
 		CallTimeout:         c.CallTimeout,
+		OriginTimeout:       c.OriginTimeout,
 		StallTimeout:        c.StallTimeout,
 		RetryMin:            c.RetryMin,
 		RetryMax:            c.RetryMax,

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/backoff"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/poll"
 )
@@ -19,7 +20,7 @@ const redialInterval = time.Second
 func (c *Client) Wait(ctx context.Context, key []byte, version uint64) (uint64, error) {
 	current, err := c.wait(ctx, key, version)
 	if err != nil {
-		return 0, fmt.Errorf("wait for %q: %w", key, err)
+		return 0, fmt.Errorf("wait for %s: %w", parse.Quote(string(key)), err)
 	}
 	return current, nil
 }
@@ -68,7 +69,7 @@ func (c *Client) Lock(ctx context.Context, key []byte, opts ...LockOption) (*Loc
 func (c *Client) LockWhenReady(ctx context.Context, key []byte, ready func() error, opts ...LockOption) (*Lock, error) {
 	l, err := c.lock(ctx, c.fullKey(key), ready, opts)
 	if err != nil {
-		return nil, fmt.Errorf("lock %q: %w", key, err)
+		return nil, fmt.Errorf("lock %s: %w", parse.Quote(string(key)), err)
 	}
 	return l, nil
 }

@@ -3,16 +3,20 @@ package core
 import (
 	"cmp"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"os"
-	"strings"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
 // LoadTLS builds a TLS configuration from files.
 func LoadTLS(f kvd.TLSFiles) (*tls.Config, error) {
+	if err := checkSize("server name", f.ServerName); err != nil {
+		return nil, err
+	}
 	cfg := &tls.Config{MinVersion: tls.VersionTLS13, ServerName: f.ServerName}
 	if f.CA != "" {
 		var err error
@@ -35,26 +39,41 @@ func LoadTLS(f kvd.TLSFiles) (*tls.Config, error) {
 
 // FromEnv fills the unset fields of cfg from environment variables.
 func FromEnv(cfg Config) (Config, error) {
-	if endpoints := os.Getenv("KVD_ENDPOINTS"); len(cfg.Endpoints) == 0 && endpoints != "" {
-		cfg.Endpoints = strings.Split(endpoints, ",")
+	var errs []error
+	path := func(variable string) string {
+		path, err := parse.Env(variable, parse.Path)
+		errs = append(errs, err)
+		return path
+	}
+	var err error
+	if len(cfg.Endpoints) == 0 {
+		cfg.Endpoints, err = parse.Env("KVD_ENDPOINTS", parse.Words)
+		errs = append(errs, err)
 	}
 	if cfg.Token == "" && cfg.TokenFile == "" {
 		cfg.Token = os.Getenv("KVD_TOKEN")
-		cfg.TokenFile = os.Getenv("KVD_TOKEN_FILE")
+		cfg.TokenFile = path("KVD_TOKEN_FILE")
 	}
-	if cfg.TLS != nil {
+	var files kvd.TLSFiles
+	var useTLS bool
+	if cfg.TLS == nil {
+		files = kvd.TLSFiles{
+			CA:         path("KVD_CA"),
+			Cert:       path("KVD_CERT"),
+			Key:        path("KVD_KEY"),
+			ServerName: os.Getenv("KVD_SERVER_NAME"),
+		}
+		useTLS, err = parse.Env("KVD_TLS", parse.Bool)
+		errs = append(errs, err)
+	}
+	if err := errors.Join(errs...); err != nil {
+		return cfg, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
+	}
+	if !useTLS && files == (kvd.TLSFiles{}) {
 		return cfg, nil
 	}
-	f := kvd.TLSFiles{
-		CA: os.Getenv("KVD_CA"), Cert: os.Getenv("KVD_CERT"),
-		Key: os.Getenv("KVD_KEY"), ServerName: os.Getenv("KVD_SERVER_NAME"),
-	}
-	if f == (kvd.TLSFiles{}) && os.Getenv("KVD_TLS") != "1" {
-		return cfg, nil
-	}
-	var err error
-	cfg.TLS, err = LoadTLS(f)
-	cfg.CAFile = cmp.Or(cfg.CAFile, f.CA)
+	cfg.TLS, err = LoadTLS(files)
+	cfg.CAFile = cmp.Or(cfg.CAFile, files.CA)
 	return cfg, err
 }
 

@@ -7,17 +7,32 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/parse"
 )
 
-// DeletePrefix removes the keys with the given prefix, and returns how many it has removed.
+// DeletePrefix removes the keys with the given prefix, and returns how many it has removed. See
+// [UnambiguousPrefix] for the prefixes that it refuses.
 func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64, err error) {
+	deleted, err = c.deletePrefix(ctx, prefix, UnambiguousPrefix)
+	if errors.Is(err, ErrAmbiguousPrefix) {
+		err = fmt.Errorf("%w, or call DeleteLiteralPrefix", err)
+	}
+	return deleted, err
+}
+
+// DeleteLiteralPrefix is like [Client.DeletePrefix], but accepts an ambiguous prefix.
+func (c *Client) DeleteLiteralPrefix(ctx context.Context, prefix []byte) (deleted int64, err error) {
+	return c.deletePrefix(ctx, prefix, LiteralPrefix)
+}
+
+func (c *Client) deletePrefix(ctx context.Context, prefix []byte, mode PrefixMode) (deleted int64, err error) {
 	if len(prefix) == 0 {
 		err = fmt.Errorf("%w: the prefix is empty; to delete every key, list them and use DeleteMany", kvd.ErrInvalid)
 	} else {
-		_, err = c.DeleteAll(ctx, prefix, func(keys, _ int64) { deleted += keys })
+		_, err = c.deleteAll(ctx, prefix, mode, func(keys, _ int64) { deleted += keys })
 	}
 	if err != nil {
-		return deleted, fmt.Errorf("delete prefix %q: %w", prefix, err)
+		return deleted, fmt.Errorf("delete prefix %s: %w", parse.Quote(string(prefix)), err)
 	}
 	return deleted, nil
 }
@@ -26,6 +41,22 @@ func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64
 // number of keys that it has just removed and the size of their values. It describes the names that remain because
 // the listing omits them.
 func (c *Client) DeleteAll(ctx context.Context, prefix []byte, deleted func(keys, bytes int64)) (kvd.Skipped, error) {
+	return c.deleteAll(ctx, prefix, UnambiguousPrefix, deleted)
+}
+
+// DeleteAllLiteral is like [Client.DeleteAll], but accepts an ambiguous prefix.
+func (c *Client) DeleteAllLiteral(
+	ctx context.Context, prefix []byte, deleted func(keys, bytes int64),
+) (kvd.Skipped, error) {
+	return c.deleteAll(ctx, prefix, LiteralPrefix, deleted)
+}
+
+func (c *Client) deleteAll(
+	ctx context.Context, prefix []byte, mode PrefixMode, deleted func(keys, bytes int64),
+) (kvd.Skipped, error) {
+	if err := checkSize("prefix", prefix); err != nil {
+		return kvd.Skipped{}, err
+	}
 	if !c.Writable() {
 		return kvd.Skipped{}, c.CheckKey(prefix) // says why
 	}
@@ -37,6 +68,9 @@ func (c *Client) DeleteAll(ctx context.Context, prefix []byte, deleted func(keys
 	}
 	items, skipped, err := c.ListInWriteOrder(ctx, prefix, nil)
 	if err != nil {
+		return skipped, err
+	}
+	if err := mode.check(items, prefix); err != nil {
 		return skipped, err
 	}
 	return skipped, c.DeleteNewestFirst(ctx, items, func(it kvd.Item) { deleted(1, it.Size) })

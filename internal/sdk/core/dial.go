@@ -32,13 +32,9 @@ func dialCluster(ctx context.Context, cfg Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	mismatch := cfg.checkEndpoint(cluster.Namespace())
-	if mismatch != nil && cfg.Writable {
+	if err := cfg.checkEndpoint(cluster.Namespace()); err != nil {
 		_ = cluster.Close()
-		return nil, mismatch
-	}
-	if mismatch != nil {
-		cfg.Logger.Warn("reading from the cluster's object store", "err", mismatch)
+		return nil, err
 	}
 	records := read.NewReader(cluster, read.Config{HedgeMin: cfg.HedgeMin, MaxLocations: cfg.MaxLocations})
 	window := write.NewWindow(cfg.Machine)
@@ -56,7 +52,6 @@ func dialCluster(ctx context.Context, cfg Config) (*Client, error) {
 		MaxAge:          cfg.MaxAge,
 		Invalidations:   cfg.Invalidations,
 		IndexCacheBytes: cfg.IndexCacheBytes,
-		WriteErr:        mismatch, // an operator may have made the namespace writable for all clients
 	}
 	c := &Client{
 		cfg:     cfg,

@@ -14,12 +14,13 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/object"
 	"github.com/kvd-io/kvd/origin"
 )
 
 // A direct Client serves a writable URL on a host that has no cluster. It leaves revisions and jobs to a
-// Client of the local cache, and has neither locks nor multipart blobs that other clients could join.
+// Client of the local cache, and has no multipart blobs that other clients could join.
 
 // DirectConfig makes a client write straight to an origin instead of dialing a cluster. The caller supplies
 // the store, so that the SDK does not link the libraries of the cloud providers.
@@ -44,6 +45,7 @@ const cacheRetryInterval = time.Minute
 type directBackend struct {
 	objects    object.DirectNamespace
 	origin     *origin.Direct
+	locks      *lock.BucketTable
 	classifier *origin.Classifier // nil unless the origin has credentials
 	dialCache  func(context.Context) (*Client, error)
 	renewal    *conn.Renewal
@@ -71,6 +73,7 @@ func dialDirect(ctx context.Context, cfg Config) (*Client, error) {
 	}
 	d := &directBackend{
 		origin:     o,
+		locks:      lock.NewBucketTable(o, cfg.Logger),
 		classifier: params.Store.Classifier,
 		dialCache:  params.DialCache,
 		renewal:    conn.NewRenewal(cfg.Logger),
@@ -167,6 +170,7 @@ func (d *directBackend) cachedObjects(ctx context.Context) (*object.Namespace, e
 }
 
 func (d *directBackend) close() (err error) {
+	d.locks.Close()
 	d.objects.Close()
 	_ = d.dialing.Acquire(context.Background(), 1) // only the context could make it fail
 	defer d.dialing.Release(1)

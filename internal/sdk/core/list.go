@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"math"
 	"slices"
@@ -13,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/origin"
 )
 
 const (
@@ -42,8 +44,24 @@ func (c *Client) List(ctx context.Context, prefix []byte, opts ...ListOption) it
 	}
 }
 
+// A KeptScan is the argument of [KeepScan].
+type KeptScan = origin.KeptScan
+
+// IsUnsorted reports whether earlier listings have shown that the origin does not list in order. Each listing then
+// scans its whole prefix, unless it [Continues] another.
+func (c *Client) IsUnsorted() bool { return c.objects.IsUnsorted() }
+
+// WithScanProgress returns a context whose listings call progress while such a scan advances.
+func WithScanProgress(ctx context.Context, progress func()) context.Context {
+	return origin.WithScanProgress(ctx, progress)
+}
+
 // list passes items to yield until that returns false.
 func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield func(kvd.Item, error) bool) error {
+	err := checkSize("prefix, bound or delimiter", prefix, o.startAfter, o.startAt, o.endBefore, o.delimiter)
+	if err != nil {
+		return fmt.Errorf("list: %w", err)
+	}
 	left := cmp.Or(o.limit, math.MaxInt)
 	query := object.Query{
 		Prefix:     c.fullPrefix(prefix),
@@ -54,6 +72,8 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 	c.narrow(&query, o)
 	query.Consistency = c.readOptions([]ReadOption{WithConsistency(o.consistency)}).Consistency
 	query.Skipped = o.skipped
+	query.Began = o.began
+	query.Scan = o.scan
 	for listed, err := range c.listPastLimit(ctx, query) {
 		if err != nil {
 			return err
@@ -190,6 +210,8 @@ func mergeListOptions(opts []ListOption) ListOption {
 			o.delimiter = p.delimiter
 		}
 		o.skipped = cmp.Or(p.skipped, o.skipped)
+		o.began = cmp.Or(p.began, o.began)
+		o.scan = cmp.Or(p.scan, o.scan)
 		if p.limit > 0 {
 			o.limit = p.limit
 		}

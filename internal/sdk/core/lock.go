@@ -31,6 +31,9 @@ const (
 // cluster rejects all of its writes and deletes, of any key, with [kvd.ErrLockLost]. That lasts until it has
 // unlocked every key, and for good for the Writers that are open by then. Time in which the cluster is
 // down does not count against a lock.
+//
+// A direct Client keeps its locks in the bucket, where they last for 15 seconds without a renewal. It refuses a
+// lock with a [*LeasedError], and an exclusive one with ENOLCK if the bucket has no conditional writes.
 func (c *Client) SetLock(ctx context.Context, key []byte, mode LockMode) error {
 	locks, err := c.locksFor(key, mode)
 	if err != nil {
@@ -50,9 +53,27 @@ func (c *Client) ConflictingLock(ctx context.Context, key []byte, mode LockMode)
 	return LockMode(blocker), err
 }
 
-// locksFor checks the arguments of a call, and returns the table that serves it.
-func (c *Client) locksFor(key []byte, mode LockMode) (*lock.Table, error) {
+// A lockTable holds a Client's locks. It is a [lock.Table] or a [lock.BucketTable].
+type lockTable interface {
+	Set(ctx context.Context, key []byte, mode kvdv1.LockMode) error
+	Blocker(ctx context.Context, key []byte, mode kvdv1.LockMode) (kvdv1.LockMode, error)
+	State() lock.State
+}
+
+func (c *Client) lockTable() (lockTable, error) {
+	if direct, ok := c.backend.(*directBackend); ok {
+		return direct.locks, nil
+	}
 	layers, err := c.backend.layers()
+	if err != nil {
+		return nil, err
+	}
+	return layers.Locks, nil
+}
+
+// locksFor checks the arguments of a call, and returns the table that serves it.
+func (c *Client) locksFor(key []byte, mode LockMode) (lockTable, error) {
+	locks, err := c.lockTable()
 	if err != nil {
 		return nil, fmt.Errorf("lock: %w", err)
 	}
@@ -62,17 +83,37 @@ func (c *Client) locksFor(key []byte, mode LockMode) (*lock.Table, error) {
 	if err := c.CheckKey(key); err != nil {
 		return nil, fmt.Errorf("lock: %w", err)
 	}
-	return layers.Locks, nil
+	return locks, nil
 }
+
+// A LeasedError is the [kvd.ErrLocked] of a direct Client.
+type LeasedError = lock.LeasedError
 
 // LockState is for a caller of [Client.SetLock] that caches reads or buffers writes.
 type LockState = lock.State
 
 // LockState returns the Client's current LockState.
 func (c *Client) LockState() LockState {
-	layers, err := c.backend.layers()
+	locks, err := c.lockTable()
 	if err != nil {
 		return LockState{}
 	}
-	return layers.Locks.State()
+	return locks.State()
+}
+
+// ReleaseIdleLeases deletes the hidden objects under prefix that a direct Client has kept after its locks ended.
+// It does nothing for other Clients.
+func (c *Client) ReleaseIdleLeases(ctx context.Context, prefix []byte) {
+	if direct, ok := c.backend.(*directBackend); ok {
+		direct.locks.ReleaseIdle(ctx, c.fullPrefix(prefix))
+	}
+}
+
+// ClearLeases is like [Client.ReleaseIdleLeases] for a directory that has been emptied. It also deletes the objects
+// that crashed clients have left there, in the background. Each would keep the directory in its parent's listing.
+func (c *Client) ClearLeases(ctx context.Context, dir []byte) {
+	if direct, ok := c.backend.(*directBackend); ok {
+		direct.locks.ReleaseIdle(ctx, c.fullPrefix(dir))
+		direct.locks.RevokeAbandoned(c.fullPrefix(dir))
+	}
 }

@@ -35,6 +35,9 @@ func (c *Client) Multipart(key []byte, id string) *Multipart {
 
 // ListMultiparts returns the open multipart blobs whose keys start with prefix, in order of key and then age.
 func (c *Client) ListMultiparts(ctx context.Context, prefix []byte) ([]kvd.MultipartInfo, error) {
+	if err := checkSize("prefix", prefix); err != nil {
+		return nil, err
+	}
 	blobs, err := c.objects.ListMultiparts(ctx, c.fullPrefix(prefix))
 	for i := range blobs {
 		blobs[i].Key = c.ownKey(blobs[i].Key)

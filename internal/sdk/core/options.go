@@ -125,6 +125,8 @@ type ListOption struct {
 	delimiter   []byte
 	limit       int
 	skipped     *kvd.Skipped
+	began       time.Time
+	scan        *KeptScan
 	consistency kvd.Consistency
 }
 
@@ -148,6 +150,14 @@ func Limit(n int) ListOption { return ListOption{limit: n} }
 
 // CountSkipped adds to *s the names that the listing passes over.
 func CountSkipped(s *kvd.Skipped) ListOption { return ListOption{skipped: s} }
+
+// Continues says that the call lists a further page of a listing that began at the given time, and need not
+// be fresher than its first. An origin that does not list in order then need not be scanned for each page.
+func Continues(began time.Time) ListOption { return ListOption{began: began} }
+
+// KeepScan complements [Continues] for a client without a cluster, which has no node to keep the scan. Pass
+// the same s for each page of one listing.
+func KeepScan(s *KeptScan) ListOption { return ListOption{scan: s} }
 
 // ListConsistency overrides Config.Consistency for one List call.
 func ListConsistency(l kvd.Consistency) ListOption { return ListOption{consistency: l} }

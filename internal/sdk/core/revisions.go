@@ -73,6 +73,9 @@ func (c *Client) viewOf(origin object.Origin, snapshot *revision.Snapshot) *Clie
 func (c *Client) openRevision(
 	ctx context.Context, origin object.Origin, name, scope string, consistency read.Consistency,
 ) (*revision.Snapshot, error) {
+	if err := cmp.Or(checkSize("revision", name), checkSize("prefix", scope)); err != nil {
+		return nil, err
+	}
 	if name == "" {
 		listed, err := origin.List(ctx, scope, consistency, nil)
 		if err != nil {
@@ -149,6 +152,9 @@ func (c *Client) Listing(ctx context.Context, prefix []byte, opts ...ReadOption)
 func (c *Client) listing(
 	ctx context.Context, prefix []byte, opts []ReadOption, progress func(revision.Progress),
 ) (*Listing, error) {
+	if err := checkSize("prefix", prefix); err != nil {
+		return nil, fmt.Errorf("list: %w", err)
+	}
 	origin, err := c.objects.Origin("list")
 	if err != nil {
 		return nil, err
@@ -394,6 +400,9 @@ func mergeRevision(infos []kvd.RevisionInfo, info kvd.RevisionInfo) []kvd.Revisi
 
 // Tag gives a name to a revision, which is named as for [Client.At], and returns its ID.
 func (c *Client) Tag(ctx context.Context, name, revision string) (string, error) {
+	if err := checkSize("name", name); err != nil {
+		return "", fmt.Errorf("tag: %w", err)
+	}
 	c, origin, err := c.connectOrigin(ctx, "tag")
 	if err != nil {
 		return "", err
@@ -443,6 +452,9 @@ func (c *Client) requireInCache(ctx context.Context, origin object.Origin, s *re
 
 // DeleteTag removes a tag of the Client's URL, or returns [kvd.ErrUnknownRevision].
 func (c *Client) DeleteTag(ctx context.Context, name string) error {
+	if err := checkSize("name", name); err != nil {
+		return fmt.Errorf("delete tag: %w", err)
+	}
 	c, origin, err := c.connectOrigin(ctx, "delete tag")
 	if err != nil {
 		return err

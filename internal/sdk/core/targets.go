@@ -14,7 +14,10 @@ import (
 // request that the origin did not answer.
 const DefaultFlushTimeout = 2 * time.Minute
 
-var errNoProgress = errors.New("no progress")
+var (
+	errNoProgress = errors.New("no progress")
+	errUnanswered = errors.New("the cluster does not answer")
+)
 
 // FlushTarget waits until the origin has all changes of a key or directory that is one of the Client's targets
 // (see Params.Targets). It is like [Client.Flush], but returns [kvd.ErrUnavailable] once the
@@ -23,6 +26,18 @@ var errNoProgress = errors.New("no progress")
 func (c *Client) FlushTarget(
 	ctx context.Context, target string, timeout time.Duration, progress func(kvd.Backlog),
 ) error {
+	prefix := c.objects.Info().TargetPrefix(target)
+	return whileProgressing(ctx, timeout, progress, func(ctx context.Context, progress func(kvd.Backlog)) error {
+		return c.objects.Flush(ctx, prefix, progress)
+	})
+}
+
+// whileProgressing runs a flush, and cancels it once the uploads have made no progress for the timeout. It
+// ignores a loss from before the Client was opened.
+func whileProgressing(
+	ctx context.Context, timeout time.Duration, progress func(kvd.Backlog),
+	flush func(context.Context, func(kvd.Backlog)) error,
+) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	timer := time.AfterFunc(timeout, func() { cancel(errNoProgress) })
@@ -30,8 +45,7 @@ func (c *Client) FlushTarget(
 
 	left := kvd.Backlog{Changes: math.MaxInt64}
 	var mostSent int64 // since a change last finished; an upload that starts again makes no progress
-	objects := c.objects
-	err := objects.Flush(ctx, objects.Info().TargetPrefix(target), func(b kvd.Backlog) {
+	err := flush(ctx, func(b kvd.Backlog) {
 		if b.Changes != left.Changes || b.SentBytes > mostSent {
 			mostSent = b.SentBytes
 			timer.Reset(timeout)
@@ -42,10 +56,12 @@ func (c *Client) FlushTarget(
 		}
 	})
 	switch {
-	case err == nil, left.Changes == 0 && errors.Is(err, kvd.ErrPossibleLoss):
+	case err == nil, left.Changes == 0 && left.Err == nil && errors.Is(err, kvd.ErrPossibleLoss):
 		return nil
 	case !errors.Is(context.Cause(ctx), errNoProgress):
 		return err
+	case errors.Is(err, errUnanswered):
+		return fmt.Errorf("flush: %w: no progress for %v: %v", kvd.ErrUnavailable, timeout, err)
 	case left.Err != nil:
 		return fmt.Errorf("flush: %w: no progress for %v: %v", kvd.ErrUnavailable, timeout, left.Err)
 	}

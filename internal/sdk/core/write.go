@@ -8,6 +8,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/object"
+	"github.com/kvd-io/kvd/origin"
 )
 
 // Put stores a value and returns its version.
@@ -52,8 +53,12 @@ func writeMany(
 	return run(ctx, batch, o)
 }
 
-// Writer streams a value of any size in bounded memory.
+// Writer streams a value of up to 5 TiB in bounded memory.
 type Writer = object.Writer
+
+// ErrOvertaken is the [kvd.ErrOriginConflict] of a Writer without a cluster, if another writer has changed the key
+// during the upload. The Writer's condition, if it has one, still holds, so writing the value again can succeed.
+var ErrOvertaken = origin.ErrOvertaken
 
 // Create returns a Writer for key.
 func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*Writer, error) {

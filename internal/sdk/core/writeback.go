@@ -19,6 +19,9 @@ func (c *Client) Backlog(ctx context.Context) (kvd.Backlog, error) { return c.ob
 
 // Flush waits until the origin has every write and delete under prefix that was acknowledged before the call.
 func (c *Client) Flush(ctx context.Context, prefix []byte, progress func(kvd.Backlog)) error {
+	if err := checkSize("prefix", prefix); err != nil {
+		return err
+	}
 	if err := c.objects.Flush(ctx, c.fullPrefix(prefix), progress); err != nil {
 		return err
 	}

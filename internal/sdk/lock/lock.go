@@ -12,6 +12,8 @@
 //
 // The lease's deadline is its TTL after the latest confirmed renewal was sent. The cluster counts from
 // applying that renewal, so it grants none of the lease's locks to another client before the deadline.
+//
+// A client without a cluster has a [BucketTable] instead, whose leases are objects in the bucket (bucket.go).
 package lock
 
 import (

@@ -18,8 +18,6 @@ import (
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
-const exclusive = kvdv1.LockMode_LOCK_MODE_EXCLUSIVE
-
 func TestLeaseIsRenewedWhileAFenceWaits(t *testing.T) {
 	const ttl, fence = 6 * time.Second, 7
 	testutil.Bubble(t, func(t *testing.T) {

@@ -1,7 +1,6 @@
 package object
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,7 +18,7 @@ const maxDeletePages = 32
 
 // writesBatches reports whether several writes can share a log entry. They cannot in a namespace with
 // an origin, where the order of writes protects completion markers.
-func (ns *Namespace) writesBatches() bool { return ns.Info().Origin == "" && ns.layers.WriteErr == nil }
+func (ns *Namespace) writesBatches() bool { return ns.Info().Origin == "" }
 
 // guard returns the write.Guard of writes that began when lock.State.Losses had the given value, which
 // may be nil.
@@ -64,7 +63,7 @@ func (ns *Namespace) deleteTemplate(ctx context.Context, opts *WriteOptions) *wr
 // After an error, it requests no more pages, but waits for those in flight. The numbers are therefore
 // exact unless the error is kvd.ErrOutcomeUnknown.
 func (ns *Namespace) DeletePrefix(ctx context.Context, prefix []byte, deleted func(keys, bytes int64)) error {
-	if err := cmp.Or(ns.layers.WriteErr, ns.destination.requireCluster()); err != nil {
+	if err := ns.destination.requireCluster(); err != nil {
 		return err
 	}
 	var (

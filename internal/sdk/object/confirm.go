@@ -134,6 +134,7 @@ func (ns *Namespace) trackChange(key []byte) func(*kvdv1.WriteResponse) {
 	return func(resp *kvdv1.WriteResponse) {
 		if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
 			f.origin.addConfirmation(string(key), confirmation{resp.GetVersion(), sent})
+			f.origin.own.add(resp.GetVersion())
 		}
 	}
 }

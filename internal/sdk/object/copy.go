@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -25,7 +26,7 @@ type CopyOptions struct {
 // Copy stores the current value of src under dst, and describes the result.
 func (ns *Namespace) Copy(ctx context.Context, src, dst []byte, opts CopyOptions) (Info, error) {
 	c := copyCall{ns: ns, src: src, dst: dst, opts: opts}
-	if err := c.run(ctx); err != nil {
+	if err := c.run(ns.beginChange(ctx)); err != nil {
 		return Info{}, fmt.Errorf("copy: %w", err)
 	}
 	return c.to, nil
@@ -45,6 +46,7 @@ func (ns *Namespace) Rename(ctx context.Context, src, dst []byte, opts CopyOptio
 		return Info{}, fmt.Errorf("rename: %w: the deletion could reach the origin first; copy, flush and delete instead",
 			kvd.ErrInvalid)
 	}
+	ctx = ns.beginChange(ctx)
 	if err := c.run(ctx); err != nil {
 		return Info{}, fmt.Errorf("rename: %w", err)
 	}
@@ -141,13 +143,17 @@ func (c *copyCall) newPut(from Info) put {
 // Append adds data to the end of a key's value. Unless it has a condition, it starts over if another
 // write intervenes.
 func (ns *Namespace) Append(ctx context.Context, key, data []byte, opts WriteOptions) (Info, error) {
+	ctx = ns.beginChange(ctx)
 	delay := ns.destination.appendBackoff()
 	for {
-		w, err := ns.OpenAppend(ctx, key, opts)
-		if err == nil {
+		var w *Writer
+		err := origin.RepeatUpload(func() (err error) {
+			if w, err = ns.OpenAppend(ctx, key, opts); err != nil {
+				return err
+			}
 			_, _ = w.Write(data) // Close returns any error
-			err = w.Close()
-		}
+			return w.Close()
+		})
 		if err == nil {
 			return w.info, nil
 		}
@@ -161,7 +167,7 @@ func (ns *Namespace) Append(ctx context.Context, key, data []byte, opts WriteOpt
 // OpenAppend is like Create, but the Writer starts with the key's current value, and commits only if
 // that is still current.
 func (ns *Namespace) OpenAppend(ctx context.Context, key []byte, opts WriteOptions) (*Writer, error) {
-	w, err := ns.openAppend(ctx, key, opts)
+	w, err := ns.openAppend(ns.beginChange(ctx), key, opts)
 	if err != nil {
 		return nil, fmt.Errorf("append: %w", err)
 	}

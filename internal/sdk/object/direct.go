@@ -40,6 +40,8 @@ type directFinder struct {
 	own    *lru.Cache[string, ownWrite] // by key
 	writes atomic.Uint64
 	closed atomic.Bool
+
+	revalidator *revalidator
 }
 
 // An ownWrite holds properties of a version that this client has written, which the origin does not
@@ -73,7 +75,8 @@ func NewDirect(
 ) DirectNamespace {
 	own, _ := lru.New[string, ownWrite](maxOwnWrites) // the size is valid
 	f := &directFinder{info: session.DirectNamespace(o.URL(), o.MaxNameSize()), origin: o, own: own}
-	chunks := &cacheReader{origin: o, connect: cache}
+	f.revalidator = newRevalidator(o.URL())
+	chunks := &cacheReader{origin: o, connect: cache, revalidator: f.revalidator}
 	ns := &Namespace{layers: Layers{ReadAhead: readAhead}, finder: f, direct: f, chunks: chunks}
 	ns.destination = directDestination{f, ns}
 	return DirectNamespace{ns}
@@ -85,6 +88,15 @@ func (ns DirectNamespace) Writes() uint64 { return ns.direct.writes.Load() }
 // Close makes the lookups of a direct namespace fail, which ends its waits. A bucket's driver would
 // go on answering after it is closed.
 func (ns DirectNamespace) Close() { ns.direct.closed.Store(true) }
+
+// beginChange returns the context for all steps of a write. In a direct namespace, those steps fail if the client
+// loses its locks from now on.
+func (ns *Namespace) beginChange(ctx context.Context) context.Context {
+	if ns.direct == nil {
+		return ctx
+	}
+	return ns.direct.origin.BeginChange(ctx)
+}
 
 func versionOf(obj origin.Object) uint64 {
 	if obj.Version == "" {
@@ -117,6 +129,7 @@ func (f *directFinder) describe(ctx context.Context, key []byte, _ read.Options)
 	if err != nil {
 		return read.Record{}, fromOrigin(err)
 	}
+	f.revalidator.forget(key)
 	known := f.annotate(obj)
 	attributes, _ := layout.DecodeAttributes([]byte(obj.Attributes)) // drivers return only valid ones
 	attributes.ETag = known.etag
@@ -162,7 +175,8 @@ func (f *directFinder) list(ctx context.Context, q Query, yield func([]Item) boo
 	delimiter := string(q.Delimiter)
 	last := string(q.StartAfter)
 	var page []Item
-	for obj, err := range f.origin.List(ctx, origin.Query{Prefix: prefix, After: last, Shallow: delimiter == "/"}) {
+	query := origin.Query{Prefix: prefix, After: last, Shallow: delimiter == "/"}
+	for obj, err := range f.origin.ListPage(ctx, query, q.Scan) {
 		if err != nil {
 			return fromOrigin(err)
 		}
@@ -244,6 +258,8 @@ type cacheReader struct {
 	origin  *origin.Direct
 	connect func(context.Context) (*Namespace, error)
 	cache   atomic.Pointer[Namespace] // nil before the first read
+
+	revalidator *revalidator
 }
 
 func (r *cacheReader) Parallelism() int {
@@ -285,13 +301,17 @@ func (r *cacheReader) readCached(ctx context.Context, ranges []chunk.Range) []ch
 		return slices.Repeat([]chunk.Result{{Err: err}}, len(ranges))
 	}
 	r.cache.Store(cache)
+	chunks := cache.layers.Chunks.OnOutage(owner.FailFast)
+	if err := r.revalidator.revalidate(ctx, chunks, cache.Info().Prefix, ranges); err != nil {
+		return slices.Repeat([]chunk.Result{{Err: err}}, len(ranges))
+	}
 	scoped := slices.Clone(ranges)
 	for i := range scoped {
 		rg := &scoped[i]
 		rg.Key = append([]byte(cache.Info().Prefix), rg.Key...)
 		rg.Manifest = new(cache.layers.Chunks.Scope().Manifest(rg.Key, rg.Manifest.OriginVersion, rg.Manifest.Size))
 	}
-	return cache.layers.Chunks.OnOutage(owner.FailFast).Read(ctx, scoped)
+	return chunks.Read(ctx, scoped)
 }
 
 // originClasses pairs the errors of package origin with those of the SDK.

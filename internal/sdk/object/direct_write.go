@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -34,6 +35,15 @@ func (o *WriteOptions) approve(current uint64) error {
 		return &kvd.ConflictError{Current: current}
 	}
 	return nil
+}
+
+// fromCommit converts the error of a commit. An upload that was merely overtaken must not return
+// [kvd.ErrConflict], from which callers conclude that their condition has failed, and so that the key exists.
+func fromCommit(err error) error {
+	if !errors.Is(err, origin.ErrOvertaken) {
+		return fromOrigin(err)
+	}
+	return &conn.Error{Class: errors.Join(err, kvd.ErrOriginConflict), Message: err.Error()}
 }
 
 // atMostOnce reports whether a direct write whose outcome is unknown must fail if the key has
@@ -85,8 +95,14 @@ type directDestination struct {
 
 func (directDestination) requireCluster() error { return ErrNeedsCluster }
 
-func (d directDestination) put(ctx context.Context, p put, value []byte) (uint64, error) {
-	return d.ns.putStreamed(ctx, p, value)
+// put starts over if the bucket demands another upload, because unlike the stream it still has the bytes.
+func (d directDestination) put(ctx context.Context, p put, value []byte) (version uint64, err error) {
+	ctx = d.ns.beginChange(ctx) // so that all uploads share the fence of the first
+	err = origin.RepeatUpload(func() (err error) {
+		version, err = d.ns.putStreamed(ctx, p, value)
+		return err
+	})
+	return version, err
 }
 
 func (d directDestination) create(ctx context.Context, p *put) (draft, error) {
@@ -141,7 +157,7 @@ func (d *directDraft) commit() (Info, error) {
 	}
 	version, err := s.Commit()
 	if err != nil {
-		return Info{}, fromOrigin(err)
+		return Info{}, fromCommit(err)
 	}
 	offset, digest := s.Digest()
 	if offset > 0 {
@@ -206,7 +222,7 @@ func (d directDestination) copy(ctx context.Context, c *copyCall, source *Reader
 	}
 	version, err := d.origin.Copy(ctx, w, originObject(source.object.Key, source.object.Manifest))
 	if err != nil {
-		return Info{}, fromOrigin(err)
+		return Info{}, fromCommit(err)
 	}
 	return d.remember(p, version, source.info, source.suffix.Load()), nil
 }
@@ -247,7 +263,9 @@ func (d directDestination) delete(ctx context.Context, key []byte, opts WriteOpt
 // writeMany is like write.Sender.WriteMany for a direct namespace.
 func (directDestination) writeMany(_ context.Context, b *write.List) []kvd.WriteResult {
 	results := make([]kvd.WriteResult, len(b.Entries))
-	// After one write has timed out, the others fail at once instead of waiting for a timeout each.
+	// If a write times out and the origin has answered no other in all that time, the origin is down. The
+	// remaining writes then fail at once instead of waiting for a timeout each.
+	var answered atomic.Int64
 	writes, stopped := errgroup.WithContext(context.Background())
 	writes.SetLimit(maxDirectRequests)
 	latest := map[string]chan struct{}{}
@@ -266,8 +284,11 @@ func (directDestination) writeMany(_ context.Context, b *write.List) []kvd.Write
 				r.Err = conn.WithContextError(notSent, cause)
 				return nil
 			}
+			answeredBefore := answered.Load()
 			r.Version, r.Err = b.Write(i)
-			if errors.Is(r.Err, context.DeadlineExceeded) || errors.Is(r.Err, kvd.ErrOutcomeUnknown) {
+			if !errors.Is(r.Err, context.DeadlineExceeded) {
+				answered.Add(1)
+			} else if answered.Load() == answeredBefore {
 				return r.Err
 			}
 			return nil

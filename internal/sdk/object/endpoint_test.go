@@ -11,7 +11,7 @@ import (
 	"github.com/kvd-io/kvd/server/servertest"
 )
 
-func TestClientOfAnotherServiceChangesNothing(t *testing.T) {
+func TestClientOfAnotherServiceIsRefused(t *testing.T) {
 	servertest.Virtual(t, func(t *testing.T) {
 		const url = "s3://writable/"
 		w := servertest.StartWritable(t, 1, 0, func(s *origin.Store) { s.Endpoint = "http://production:9000" })
@@ -21,24 +21,19 @@ func TestClientOfAnotherServiceChangesNothing(t *testing.T) {
 
 		cfg := w.ClientConfig
 		cfg.Namespace = url
-		cfg.Writable = true
+		for _, cfg.Writable = range []bool{false, true} {
+			_, err := core.Dial(w.Ctx, cfg)
+			require.ErrorIs(t, err, kvd.ErrInvalid)
+			for _, text := range []string{"production:9000", "scratch:9000", core.UseClusterStoreVariable} {
+				require.ErrorContains(t, err, text)
+			}
+		}
+
+		unreadable := servertest.SecretFile(t, "\uFEFF[default]\nendpoint_url = http://scratch:9000\n")
+		env = map[string]string{"AWS_CONFIG_FILE": unreadable}
 		_, err := core.Dial(w.Ctx, cfg)
 		require.ErrorIs(t, err, kvd.ErrInvalid)
-		require.ErrorContains(t, err, "production:9000")
-		require.ErrorContains(t, err, "scratch:9000")
-
-		// The namespace is writable even for a client that does not ask for that.
-		c := w.Dial(url)
-		_, err = c.Delete(w.Ctx, key)
-		require.ErrorIs(t, err, kvd.ErrInvalid)
-		_, err = c.Put(w.Ctx, key, nil)
-		require.ErrorIs(t, err, kvd.ErrInvalid)
-		_, err = c.Create(w.Ctx, key)
-		require.ErrorIs(t, err, kvd.ErrInvalid)
-		_, err = c.Copy(w.Ctx, key, key)
-		require.ErrorIs(t, err, kvd.ErrInvalid)
-		_, err = c.Get(w.Ctx, key)
-		require.NoError(t, err)
+		require.ErrorContains(t, err, unreadable)
 
 		_, err = w.Dial("runs").Put(w.Ctx, key, nil)
 		require.NoError(t, err, "a name means the same everywhere")

@@ -182,11 +182,11 @@ type evictableValue struct {
 // extend appends data, which must be whole chunks unless it ends the value, and returns its puts.
 func (v *evictableValue) extend(data []byte) ([]*chunk.Put, error) {
 	v.size += int64(len(data))
-	if limit := int64(v.chunkSize) * layout.MaxEvictableChunks; v.size > limit {
+	finalSize := max(v.size, v.expectedSize)
+	if limit := int64(v.chunkSize) * layout.MaxEvictableChunks; finalSize > limit {
 		return nil, fmt.Errorf("put: %w: a namespace that evicts takes at most %d bytes; split the value",
 			kvd.ErrValueTooLarge, limit)
 	}
-	finalSize := max(v.size, v.expectedSize)
 	first := len(v.puts)
 	for part := range slices.Chunk(data, v.chunkSize) {
 		if len(v.puts) == first || v.chunks%layout.OwnerChunks == 0 {

@@ -183,6 +183,15 @@ type freshness struct {
 	invalidations []datedInvalidation
 }
 
+// continuing returns the rules for a listing. A further page of a listing disregards a Reopen that came after
+// the first page, because that was on behalf of another caller.
+func (f freshness) continuing(q Query) freshness {
+	if !q.Began.IsZero() {
+		f.opened.sent = min(f.opened.sent, max(f.start, f.moved))
+	}
+	return f
+}
+
 // maxAge returns how long before the call its metadata may have been requested.
 //
 // The client's MaxAge applies only when a read-only client looks up a key that exists. It does not

@@ -6,10 +6,12 @@ import (
 	"context"
 	"iter"
 	"slices"
+	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/origin"
 )
 
 // listPageSize is the number of items that one request asks a node for.
@@ -25,6 +27,10 @@ type Query struct {
 	Consistency read.Consistency
 	// Skipped, if not nil, collects the names of an origin that the listing passes over.
 	Skipped *kvd.Skipped
+	// Began, if set, takes the place of the call's start in deciding how old an origin's listing may be.
+	Began time.Time
+	// Scan, if not nil, keeps a direct namespace's scan of its origin for the listing's further pages.
+	Scan *origin.KeptScan
 
 	markers bool // include an origin's directory markers
 }
@@ -88,6 +94,17 @@ func (ns *Namespace) List(ctx context.Context, q Query) Pages {
 			yield(nil, err)
 		}
 	}
+}
+
+// IsUnsorted reports whether earlier listings have shown that the namespace's origin does not list in order.
+func (ns *Namespace) IsUnsorted() bool {
+	switch f := ns.finder.(type) {
+	case *liveFinder:
+		return f.origin.unsorted.Load()
+	case *directFinder:
+		return f.origin.IsUnsorted()
+	}
+	return false
 }
 
 func (f *replicatedFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"time"
 
 	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/sdk/read"
@@ -63,6 +64,9 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 		return listed.list(ctx, q, yield)
 	}
 	start := f.origin.horizon.now().sent
+	if !q.Began.IsZero() {
+		start -= instant(time.Since(q.Began))
+	}
 	// Directory markers are listed for callers that browse with a delimiter, and for writers, which
 	// must find them to move or remove a directory. A reader's recursive listing omits them, since
 	// they are not samples of a dataset.
@@ -73,7 +77,7 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 		return err
 	}
 	if head != nil {
-		rules := f.freshness(head, start)
+		rules := f.freshness(head, start).continuing(q)
 		if err := f.awaitExternal(ctx, &rules, string(q.Prefix)); err != nil {
 			return err
 		}
@@ -92,7 +96,7 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 		if err != nil {
 			return err
 		}
-		rules := f.freshness(head, start)
+		rules := f.freshness(head, start).continuing(q)
 		if err := f.awaitExternal(ctx, &rules, string(q.Prefix)); err != nil {
 			return err
 		}

@@ -83,7 +83,6 @@ type Layers struct {
 	Reservations    *lock.Reservations
 	Invalidations   *invalidation.Table // may be nil
 	IndexCacheBytes int                 // see core.Params
-	WriteErr        error               // if set, puts and deletes fail with it
 }
 
 // A Namespace looks up, reads and writes objects. It is safe for concurrent use.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -16,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -29,6 +31,9 @@ type liveOrigin struct {
 
 	confirmed *gencache.Cache[string, confirmation]
 	opened    *gencache.Cache[string, uint64] // the version of each key that was last opened; see open.go
+
+	own      ownChanges
+	unsorted atomic.Bool // see Namespace.IsUnsorted
 }
 
 func newLiveOrigin(l Layers) *liveOrigin {
@@ -237,10 +242,9 @@ func (o *liveOrigin) browseWithMarkers(
 	req.MaxAgeNs = int64(f.nodeAge(dirset.Dir(string(q.Prefix)), cutoff))
 	err := owner.Call(ctx, o.cluster, "list", q.Prefix, func(call *conn.CacheCall) error {
 		req.Limit = uint32(min(left, 1<<30))
-		return call.Browse(req, func(resp *kvdv1.BrowseResponse) bool {
-			if len(resp.GetItems()) == 0 && !resp.GetDone() {
-				return true // a heartbeat
-			}
+		scanning := func() { origin.ReportScanProgress(ctx) }
+		return call.Browse(req, scanning, func(resp *kvdv1.BrowseResponse) bool {
+			o.unsorted.Store(resp.GetUnsorted())
 			age := time.Duration(resp.GetAgeNs())
 			listed := asked.backdate(age, cutoff)
 			oldest.sent = min(oldest.sent, listed.sent)

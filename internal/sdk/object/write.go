@@ -152,7 +152,7 @@ func (ns *Namespace) CheckPut(key []byte) error {
 func (ns *Namespace) checkDelete(key []byte) error {
 	switch {
 	case ns.Writable():
-		return cmp.Or(ns.layers.WriteErr, ns.Info().CheckKey(key))
+		return ns.Info().CheckKey(key)
 	case ns.fixed != nil:
 		return fmt.Errorf("%w: revision %s is read-only; write without naming a revision",
 			kvd.ErrInvalid, ns.fixed.ID)
@@ -175,7 +175,7 @@ type put struct {
 	source    *kvdv1.CopySource // set if the cluster copies from sourceKey, so that no bytes are sent
 }
 
-// Put stores a value of any size and returns its version.
+// Put stores a value of up to 5 TiB and returns its version.
 func (ns *Namespace) Put(ctx context.Context, key, value []byte, opts WriteOptions) (uint64, error) {
 	return ns.putValue(ctx, put{key: key, WriteOptions: opts}, value)
 }

@@ -38,6 +38,19 @@ func (ns *Namespace) Backlog(ctx context.Context) (kvd.Backlog, error) {
 
 // Flush waits until the origin has the earlier changes under prefix, or one of them needs an operator.
 func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(kvd.Backlog)) error {
+	succeeded := func() {}
+	if f, ok := ns.finder.(*liveFinder); ok && string(prefix) == ns.Info().Prefix {
+		succeeded = f.origin.own.beginFlush()
+	}
+	if err := ns.flushQueue(ctx, &kvdv1.BacklogRequest{Prefix: prefix}, progress); err != nil {
+		return err
+	}
+	succeeded()
+	return nil
+}
+
+// flushQueue completes a request that selects some changes, and waits for their uploads.
+func (ns *Namespace) flushQueue(ctx context.Context, req *kvdv1.BacklogRequest, progress func(kvd.Backlog)) error {
 	namespace := ns.Info()
 	if namespace.Timeline != nil && !namespace.WritesBack {
 		return fmt.Errorf("flush: %w: %s is not the writable one that the client first opened, and writes "+
@@ -47,18 +60,18 @@ func (ns *Namespace) Flush(ctx context.Context, prefix []byte, progress func(kvd
 	if !ns.hasQueue() {
 		return nil
 	}
-	req := &kvdv1.BacklogRequest{
-		NamespaceId: namespace.ID,
-		Prefix:      prefix,
-		Flush:       true,
-		Writer:      ns.layers.Cluster.Config().Writable,
-		Timeline:    namespace.Timeline,
-	}
+	req.NamespaceId = namespace.ID
+	req.Flush = true
+	req.Writer = ns.layers.Cluster.Config().Writable
+	req.Timeline = namespace.Timeline
 	return ns.flush(ctx, req, progress)
 }
 
 func (ns *Namespace) flush(ctx context.Context, req *kvdv1.BacklogRequest, progress func(kvd.Backlog)) error {
-	var began time.Time
+	var began time.Time // when the first request that waits was sent
+	if req.Wait {
+		began = time.Now()
+	}
 	var left kvd.Backlog
 	var overlaps []uint32
 	for {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // moveBytes is the size of the reads with which a Writer copies bytes that it cannot share. It
@@ -31,23 +32,35 @@ func (ns *Namespace) Create(ctx context.Context, key []byte, opts WriteOptions) 
 }
 
 func (ns *Namespace) create(ctx context.Context, p put) (*Writer, error) {
-	if err := cmp.Or(p.check(), ns.CheckPut(p.key)); err != nil {
+	if err := cmp.Or(p.check(), ns.CheckPut(p.key), checkValueSize(p.ExpectedSize)); err != nil {
 		return nil, fmt.Errorf("put: %w", err)
 	}
 	p.key = bytes.Clone(p.key)
 	w := &Writer{put: p}
 	var err error
-	w.draft, err = ns.destination.create(ctx, &w.put)
+	w.draft, err = ns.destination.create(ns.beginChange(ctx), &w.put)
 	if err != nil {
 		return nil, err
 	}
 	return w, nil
 }
 
+// checkValueSize refuses a value that no bucket could take, before hours are spent on sending it.
+func checkValueSize(size int64) error {
+	if size > layout.MaxWriteBackSize {
+		return fmt.Errorf("%w: %d bytes exceed the limit of %d TiB; split the file",
+			kvd.ErrValueTooLarge, size, layout.MaxWriteBackSize>>40)
+	}
+	return nil
+}
+
 // Write implements [io.Writer].
 func (w *Writer) Write(p []byte) (n int, err error) {
 	if w.err != nil {
 		return 0, w.err
+	}
+	if err := checkValueSize(w.draft.size() + int64(len(p))); err != nil {
+		return 0, w.abortOn(fmt.Errorf("put: %w", err))
 	}
 	n, err = w.draft.Write(p)
 	return n, w.abortOn(err)

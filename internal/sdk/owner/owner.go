@@ -134,7 +134,7 @@ func (p *policy) classify(err error) failover.Class {
 	awaited := p.cluster.Renewal().Awaits(err)
 	_, final := errors.AsType[finalError](err)
 	switch {
-	case final:
+	case final, errors.Is(err, conn.ErrOriginTimeout):
 		return failover.Final
 	case errors.Is(err, kvd.ErrChanged):
 		return failover.Changed

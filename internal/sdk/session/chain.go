@@ -161,6 +161,9 @@ func (ch *Chain) Wait(ctx context.Context, ahead int) bool {
 	if !b.Wait(ctx, TimeoutFor(n+ahead)) {
 		if ctx.Err() == nil {
 			s.Health.Late()
+			if node := s.Node(); node != nil {
+				node.checkPath()
+			}
 		}
 		if !direct {
 			ch.abandon(n + ahead)

@@ -43,6 +43,7 @@ type Config struct {
 
 	DialTimeout        time.Duration
 	CallTimeout        time.Duration
+	OriginTimeout      time.Duration // may be zero
 	StallTimeout       time.Duration
 	RetryMin, RetryMax time.Duration
 

@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
@@ -80,7 +82,7 @@ func (c *connector) openSession(
 	}
 	if err != nil {
 		st.stop()
-		return nil, fmt.Errorf("open session with node at %s: %w", addr, err)
+		return nil, fmt.Errorf("open session with %s: %w", conn.NodeName(addr), err)
 	}
 	s := c.newSession(r, st)
 	st.listen(s)
@@ -141,12 +143,12 @@ func (c *connector) startStream(
 	streamCtx, stop := context.WithCancel(lifetime)
 	// ctx may cancel the stream only until the first event arrives.
 	unbind := context.AfterFunc(ctx, stop)
+	var in grpc.ServerStreamingClient[kvdv1.SessionEvent]
 	fail := func(err error) (*stream, error) {
 		unbind()
 		stop()
 		if ctx.Err() != nil && lifetime.Err() == nil {
-			return nil, fmt.Errorf("%w: node at %s did not respond in time; check that this is a kvd gRPC port",
-				kvd.ErrUnavailable, r.Addr)
+			return nil, errSessionTimeout(r.Addr, req, in != nil)
 		}
 		return nil, conn.FromRPC(r.Addr, err)
 	}
@@ -174,6 +176,20 @@ func (c *connector) startStream(
 		return fail(ctx.Err())
 	}
 	return &stream{remote: r, opened: opened, in: in, ended: make(chan error, 1), stop: stop}, nil
+}
+
+// errSessionTimeout explains why the node at addr may not have answered req in time. If the request was sent,
+// then the node has accepted a gRPC connection, and it asks the bucket before it opens a new URL.
+func errSessionTimeout(addr string, req *kvdv1.OpenSessionRequest, sent bool) error {
+	remedy := "check that this is a kvd gRPC port"
+	switch {
+	case sent && req.GetUrl() != "":
+		remedy = "it first checks the bucket, which may be slow or unreachable; " +
+			"check the bucket, or allow a longer timeout"
+	case addr == conn.LocalEndpoint:
+		remedy = "allow a longer timeout, or see kvd status"
+	}
+	return fmt.Errorf("%w: %s did not respond in time; %s", kvd.ErrUnavailable, conn.NodeName(addr), remedy)
 }
 
 // adoptCluster records the cluster parameters reported by the first session and checks that later

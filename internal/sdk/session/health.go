@@ -46,8 +46,9 @@ var ErrSlow = fmt.Errorf("%w: the node responds much more slowly than others", k
 
 // probes keeps concurrent requests from each probing their node.
 type probes struct {
-	comparedAt atomic.Pointer[time.Time] // when the latest comparison began
-	monitoring atomic.Bool
+	comparedAt   atomic.Pointer[time.Time] // when the latest comparison began
+	monitoring   atomic.Bool
+	checkingPath atomic.Bool
 }
 
 // A verdictBudget limits how often probes move requests to other nodes, which repeats their transfers
@@ -88,6 +89,7 @@ func (n *Node) silent() bool { return n.health.State() == nodehealth.Failed }
 // therefore never have to find out whether it still hangs.
 func (n *Node) fail() {
 	n.health.Fail()
+	n.checkPath()
 	if !n.probes.monitoring.CompareAndSwap(false, true) {
 		return
 	}

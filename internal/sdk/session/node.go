@@ -134,6 +134,9 @@ func (n *Node) run(lifetime context.Context, first *Session) {
 		n.setErr(err)
 		n.markTried()
 		n.c.members.keepInTouch()
+		if s == nil && errors.Is(err, kvd.ErrUnavailable) {
+			n.checkPath()
+		}
 		d := pause.Next()
 		if errors.Is(err, kvd.ErrDenied) {
 			d = max(d, reopenDenied)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -72,7 +73,7 @@ func (c *connector) probeNode(ctx context.Context, n *Node, reads int) NodeProbe
 	if s == nil || s.ended.Load() {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		silent := fmt.Errorf("%w: node at %s did not respond in time", kvd.ErrUnavailable, n.mu.addr)
+		silent := fmt.Errorf("%w: %s did not respond in time", kvd.ErrUnavailable, conn.NodeName(n.mu.addr))
 		e.Error = cmp.Or(n.mu.err, silent).Error()
 		return e
 	}

@@ -2,6 +2,7 @@ package session
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -91,7 +92,7 @@ func (n *Node) tryWhileAlive(ctx context.Context, limit time.Duration, wanted fu
 	case err == nil:
 		n.health.Answered()
 	case call.Err() != nil && ctx.Err() == nil:
-		return fmt.Errorf("%w: node at %s did not respond in time", kvd.ErrUnavailable, r.Addr)
+		return fmt.Errorf("%w: %s did not respond in time", kvd.ErrUnavailable, conn.NodeName(r.Addr))
 	}
 	return err
 }
@@ -104,10 +105,19 @@ func (n *Node) CallCache(ctx context.Context, f func(*conn.CacheCall) error) err
 	}
 	// Wait longer for a response than other RPCs do. Giving up on a node that is merely busy would
 	// make another node fetch the same chunks from the origin.
-	err = conn.Idempotent(r.CallCache(ctx, 2*n.c.cfg.ConnectTimeout, f))
+	silence := 2 * n.c.cfg.ConnectTimeout
+	source := n.c.Namespace().Origin
+	var originTimeout time.Duration
+	if source != "" {
+		originTimeout = n.c.cfg.OriginTimeout
+	}
+	err = conn.Idempotent(r.CallCache(ctx, silence, originTimeout, f))
 	switch {
 	case err == nil:
 		n.health.Answered()
+	case errors.Is(err, conn.ErrOriginTimeout):
+		return fmt.Errorf("%w: %s has not answered node %d for %v; check the bucket, or allow a longer timeout",
+			err, source, n.ID, originTimeout)
 	case ctx.Err() != nil:
 		return n.c.AbortError(ctx, fmt.Sprint("read from node ", n.ID), n.c.Namespace().Source(), nil)
 	case conn.NodeFault(err) && !conn.Overloaded(err) && !conn.DeadlineReached(ctx, AttemptTimeout):

@@ -229,15 +229,15 @@ func (s *Session) recordFailures() {
 func (s *Session) connect(ctx context.Context, limit int) {
 	cfg := &s.c.cfg
 	switch {
+	case s.remote.Relayed():
+		s.noTransport = cfg.Transport != TransportGRPC && s.stream.opened.GetOneSided()
+		s.note = "relayed, because the node is reachable only through another node"
+		return
 	case cfg.Transport == TransportGRPC:
 		s.note = "gRPC is configured"
 		return
 	case !s.stream.opened.GetOneSided():
 		s.note = "the namespace disables READs"
-		return
-	case s.remote.Relayed():
-		s.noTransport = true
-		s.note = "the node is reachable only through another node"
 		return
 	}
 	s.noTransport = true

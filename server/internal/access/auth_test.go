@@ -137,6 +137,10 @@ var allowedCallers = map[string][]string{
 	kvdv1.Ownership_DropClean_FullMethodName:   {whoNode},
 	kvdv1.Ownership_FindWriters_FullMethodName: {whoNode},
 
+	kvdv1.Cluster_FindWritten_FullMethodName:      append([]string{whoWrites}, readers...),
+	kvdv1.Ownership_Remember_FullMethodName:       {whoNode},
+	kvdv1.Ownership_FindRemembered_FullMethodName: {whoNode},
+
 	kvdv1.Cluster_EvictURL_FullMethodName:         writers,
 	kvdv1.Cleanup_ChangeCollection_FullMethodName: {whoNode},
 	kvdv1.Cleanup_GetActivity_FullMethodName:      {whoNode},
@@ -171,6 +175,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Cluster_TransferLeader_FullMethodName:  operators,
 	kvdv1.Cluster_CreateToken_FullMethodName:     operators,
 	kvdv1.Cluster_GrantAccount_FullMethodName:    operators,
+	kvdv1.Cluster_RemoveGrants_FullMethodName:    operators,
 	kvdv1.Cluster_ListTokens_FullMethodName:      operators,
 	kvdv1.Cluster_RevokeToken_FullMethodName:     operators,
 	kvdv1.Cluster_Members_FullMethodName:         operators,
@@ -407,6 +412,10 @@ func callMethod(
 	case kvdv1.State_Permit_FullMethodName, kvdv1.State_Save_FullMethodName, kvdv1.State_Stop_FullMethodName,
 		kvdv1.State_Probe_FullMethodName, kvdv1.State_Recall_FullMethodName, kvdv1.State_MarkClean_FullMethodName:
 		err = conn.Invoke(ctx, method, &kvdv1.ProbeStateRequest{}, &kvdv1.ProbeStateResponse{})
+	case kvdv1.Ownership_Remember_FullMethodName, kvdv1.Ownership_FindRemembered_FullMethodName:
+		err = conn.Invoke(ctx, method, &kvdv1.RememberResponse{}, &kvdv1.RememberResponse{})
+	case kvdv1.Cluster_FindWritten_FullMethodName:
+		_, err = cluster.FindWritten(ctx, &kvdv1.FindWrittenRequest{NamespaceId: namespace})
 	case kvdv1.Cluster_EvictURL_FullMethodName:
 		_, err = cluster.EvictURL(ctx, &kvdv1.EvictURLRequest{Url: s.opened.GetNamespace()})
 	case kvdv1.Peer_WriteRecord_FullMethodName:
@@ -504,6 +513,8 @@ func callMethod(
 		_, err = kvdv1.NewOwnershipClient(conn).DropClean(ctx, &kvdv1.DropCleanRequest{NamespaceId: math.MaxUint32})
 	case kvdv1.Cluster_DropNamespace_FullMethodName:
 		_, err = cluster.DropNamespace(ctx, &kvdv1.DropNamespaceRequest{})
+	case kvdv1.Cluster_RemoveGrants_FullMethodName:
+		_, err = cluster.RemoveGrants(ctx, &kvdv1.RemoveGrantsRequest{})
 	case kvdv1.Cluster_TransferLeader_FullMethodName:
 		_, err = cluster.TransferLeader(ctx, &kvdv1.TransferLeaderRequest{Shard: 99, ToNode: 1})
 	case kvdv1.Cluster_CreateToken_FullMethodName:

@@ -165,7 +165,9 @@ func (c *Cluster) Attach(cfg AttachConfig) {
 	c.Meta = &meta.Client{
 		Namespaces: c.Namespaces,
 		Tokens:     c.Tokens,
+		Registry:   c.Registry,
 		Router:     c.Router,
+		HelloAll:   c.Members.HelloAll,
 		TLSEnabled: cfg.TLSEnabled,
 		Life:       c.cfg.Life,
 		Clock:      c.Members.Clock(),
@@ -179,6 +181,7 @@ func (c *Cluster) Attach(cfg AttachConfig) {
 		c.Meta.Machine = cfg.MetaMachine
 		c.Meta.Store = cfg.MetaStore
 	}
+	c.cfg.Life.EntryFormat = c.Meta.EntryFormat
 	c.Registrar = membership.NewRegistrar(c.Members, c.Gossip, c.Meta)
 	c.Controller = controller.New(controller.Config{
 		ReplaceAfter:     cfg.ReplaceAfter,

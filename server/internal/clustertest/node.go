@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/server/internal/cache/catalog"
 	"github.com/kvd-io/kvd/server/internal/cache/chunks"
@@ -54,11 +55,15 @@ func (c *Cluster) StartNode(id uint64) *Node {
 		Store:      c.Meta.Store,
 		Namespaces: c.Meta.Namespaces,
 		Tokens:     c.Meta.Tokens,
+		Registry:   c.Meta.Registry,
 		Router:     n.Router,
-		Life:       n.Life,
-		Clock:      clock.System,
-		Logger:     logger,
+		// The registry lists no servers, so none has to answer.
+		HelloAll: func(context.Context) map[uint64]*kvdv1.HelloResponse { return nil },
+		Life:     n.Life,
+		Clock:    clock.System,
+		Logger:   logger,
 	}
+	n.Life.EntryFormat = n.Meta.EntryFormat
 	local := &router.Router{NodeID: id, Shards: soleVoter(id)}
 	n.Catalogs = &catalog.Store{
 		Collections: n.Meta,

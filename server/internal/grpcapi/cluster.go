@@ -286,6 +286,33 @@ func (s clusterService) DropNamespace(
 	return applyChange(ctx, s.Server, s.isSavedInState(req.GetNamespaceId()), req, drop)
 }
 
+func (s clusterService) FindWritten(
+	ctx context.Context, req *kvdv1.FindWrittenRequest,
+) (*kvdv1.FindWrittenResponse, error) {
+	b := s.backend()
+	ns, err := auth.FromContext(ctx).AuthorizeID(ctx, b.Meta, meta.RightRead|meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	found, err := b.Ownership.FindWritten(ctx, ns, string(req.GetPrefix()))
+	if err != nil {
+		return nil, err
+	}
+	return &kvdv1.FindWrittenResponse{Found: found, HasState: s.cfg.StateLease.Get() != nil}, nil
+}
+
+func (s clusterService) RemoveGrants(
+	ctx context.Context, req *kvdv1.RemoveGrantsRequest,
+) (*kvdv1.RemoveGrantsResponse, error) {
+	// If the drop is going to be refused, the jobs must keep their access.
+	if !req.GetForce() && !meta.IsForwarded(ctx) {
+		if err := s.backend().Queues.CheckClean(ctx, req.GetNamespaceId()); err != nil {
+			return nil, err
+		}
+	}
+	return applyChange(ctx, s.Server, true, req, s.backend().Meta.RemoveGrants)
+}
+
 func (s clusterService) EvictURL(ctx context.Context, req *kvdv1.EvictURLRequest) (*kvdv1.EvictURLResponse, error) {
 	return s.backend().Cleanup.EvictURL(ctx, req)
 }

@@ -405,7 +405,7 @@ func (s *Server) interceptStream(
 		s.auditDenial(ctx, p, info.FullMethod, nil, err)
 	}
 	if tokenRevoked(ctx) {
-		return meta.ErrTokenRevoked
+		return s.cfg.Auth.RecheckRevocation(ss.Context(), p)
 	}
 	return err
 }

@@ -148,6 +148,10 @@ var rules = map[string]rule{
 	kvdv1.Ownership_DropClean_FullMethodName:   {audience: peers},
 	kvdv1.Ownership_FindWriters_FullMethodName: {audience: peers},
 
+	kvdv1.Cluster_FindWritten_FullMethodName:      {audience: clients},
+	kvdv1.Ownership_Remember_FullMethodName:       {audience: peers},
+	kvdv1.Ownership_FindRemembered_FullMethodName: {audience: peers},
+
 	kvdv1.Cluster_EvictURL_FullMethodName:         {audience: clients, audited: true},
 	kvdv1.Cleanup_ChangeCollection_FullMethodName: {audience: peers},
 	kvdv1.Cleanup_GetActivity_FullMethodName:      {audience: peers},
@@ -174,6 +178,7 @@ var rules = map[string]rule{
 	kvdv1.Cluster_CreateNamespace_FullMethodName: {audience: operators, audited: true},
 	kvdv1.Cluster_UpdateNamespace_FullMethodName: {audience: operators, audited: true},
 	kvdv1.Cluster_DropNamespace_FullMethodName:   {audience: operators, audited: true},
+	kvdv1.Cluster_RemoveGrants_FullMethodName:    {audience: operators, audited: true},
 	kvdv1.Cluster_Usage_FullMethodName:           {audience: clients},
 	kvdv1.Cluster_TransferLeader_FullMethodName:  {audience: operators, audited: true},
 	kvdv1.Cluster_CreateToken_FullMethodName:     {audience: operators, audited: true},

@@ -119,6 +119,7 @@ type Config struct {
 // storage is open.
 type Backend struct {
 	KV         *kv.Service
+	Queues     kv.Queues
 	Cache      *readthrough.Server
 	Revisions  *jobs.Service
 	Evictable  kvdv1.EvictableServer

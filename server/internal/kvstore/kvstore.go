@@ -24,6 +24,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/raft"
@@ -34,6 +35,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/integrity"
 	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
+	"github.com/kvd-io/kvd/server/internal/kvstore/migrate"
 	"github.com/kvd-io/kvd/server/internal/kvstore/quota"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/kvstore/snapshot"
@@ -114,10 +116,13 @@ func New(cfg Config) *Store {
 	}
 }
 
-// OpenStorage opens the engine and the arena. The node must have an identity.
+// OpenStorage opens and migrates the engine, and opens the arena. The node must have an identity.
 func (s *Store) OpenStorage() (err error) {
 	s.Engine, err = engine.Open(s.engineConfig())
 	if err != nil {
+		return err
+	}
+	if err := s.migrate(); err != nil {
 		return err
 	}
 	spec := s.cluster.Members.Spec()
@@ -133,6 +138,18 @@ func (s *Store) OpenStorage() (err error) {
 	cfg.Logger = s.cfg.Logger
 	s.Arena, err = arena.New(cfg)
 	return err
+}
+
+// migrate brings the engine's data to the newest format.
+func (s *Store) migrate() error {
+	if s.Engine.Format() == compat.DataDir.Max {
+		return nil
+	}
+	// An older kvd would take a partly migrated directory for damaged. It refuses the new identity file.
+	if err := s.cluster.Members.RewriteIdentity(); err != nil {
+		return err
+	}
+	return migrate.Run(s.Engine, s.cluster.Members.Spec().GetShards(), s.cfg.Logger)
 }
 
 func (s *Store) engineConfig() engine.Config {

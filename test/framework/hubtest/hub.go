@@ -37,8 +37,10 @@ type Options struct {
 	// Token is the only valid one. Private and Gated make it necessary.
 	Token          string
 	Private, Gated bool
-	PageSize       int    // 1000 if zero
-	DownloadURL    string // replaces the address of the download server in redirects
+	// AllowanceUsed means that the account may download nothing more.
+	AllowanceUsed bool
+	PageSize      int    // 1000 if zero
+	DownloadURL   string // replaces the address of the download server in redirects
 	// Intercept is called before each request, and returns true if it has answered.
 	Intercept func(kind string, w http.ResponseWriter, r *http.Request) bool
 }
@@ -236,6 +238,8 @@ func (h *Hub) serve(w http.ResponseWriter, r *http.Request) {
 		serveTree(w, r, o, c, name)
 	case anonymous && o.Gated && name != "README.md":
 		fail(w, http.StatusUnauthorized, "GatedRepo")
+	case o.AllowanceUsed:
+		fail(w, http.StatusPaymentRequired, "EgressLimitReached")
 	case c.files[name].hash == "":
 		fail(w, http.StatusNotFound, "EntryNotFound")
 	case route == "cache":

@@ -136,6 +136,7 @@ func objectOf(key string, data []byte) Object {
 
 // store and remove require m.changing.
 func (m *Memory) store(obj Object) {
+	m.overtake(obj.Key)
 	m.mu.Lock()
 	m.stored++
 	obj.VersionID = fmt.Sprint("v+", m.stored)
@@ -154,6 +155,7 @@ func (m *Memory) store(obj Object) {
 }
 
 func (m *Memory) remove(key string) {
+	m.overtake(key)
 	m.mu.Lock()
 	i, found := m.searchLocked(key)
 	if found {

@@ -197,9 +197,15 @@ func (o *Object) fill(contents Object) {
 	o.ModTime = cmp.Or(o.ModTime, time.Now())
 }
 
+// holds reports whether the condition of w holds for a key in the bucket.
+func (d driver) holds(w origin.Write, key string) bool {
+	_, ok := d.bucket.checkCondition(key, w.Replaces, w.Replaces == "")
+	return ok
+}
+
 // publish stores a draft with its contents if w's condition holds. It requires the bucket's changing.
 func (d driver) publish(w origin.Write, obj *Object, contents Object) error {
-	if _, ok := d.bucket.checkCondition(contents.Key, w.Replaces, w.Replaces == ""); !ok && !w.Unconditional {
+	if !d.holds(w, contents.Key) && !w.Unconditional {
 		return origin.ErrChanged
 	}
 	obj.fill(contents)
@@ -284,6 +290,9 @@ func (d driver) Complete(ctx context.Context, w origin.Write, u origin.Upload, p
 				return origin.ErrNoUpload
 			}
 			contents = append(contents, part)
+		}
+		if stored.overtaken && d.holds(w, stored.key) && !w.Unconditional {
+			return origin.ErrOvertaken
 		}
 		if err := d.publish(w, r.Object, concatenate(stored.key, contents)); err != nil {
 			return err

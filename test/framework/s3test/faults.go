@@ -51,6 +51,9 @@ type Faults struct {
 	// EqualParts refuses to complete an upload unless its parts are equal, but for a smaller last one,
 	// as R2 does.
 	EqualParts bool
+	// Region puts the buckets in a region that an account must opt in to. A request that is signed for
+	// another region is refused, and only the response to HeadBucket names the right one.
+	Region string
 
 	// Failure strikes one in Every requests, or all of them if Every is zero.
 	Failure Failure

@@ -95,7 +95,8 @@ func serveListing(w http.ResponseWriter, query url.Values, name string, bucket B
 		writeError(w, http.StatusBadRequest, "InvalidArgument")
 		return
 	}
-	found, truncated := page(bucket, query, max(string(token), query.Get("marker")), limit, faults.Unordered)
+	unordered := faults.Unordered || isDirectoryBucket(name)
+	found, truncated := page(bucket, query, max(string(token), query.Get("marker")), limit, unordered)
 
 	doc := document{omit: faults.Omit, urlEncoded: query.Get("encoding-type") == "url"}
 	doc.Grow(256 * (len(found) + 1))

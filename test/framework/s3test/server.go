@@ -174,6 +174,9 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if completes && faults.CompletionBlanks > 0 {
 		w = faults.sendBlanks(r.Context(), w)
 	}
+	if applyRules(w, r, name, key, faults.Faults) {
+		return
+	}
 	bucket := s.buckets[name]
 	removable, ok := bucket.(Removable)
 	switch {

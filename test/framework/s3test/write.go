@@ -27,6 +27,7 @@ type upload struct {
 	parts  map[int]Object
 	// checksums has those of the parts. It is nil unless the upload has declared them.
 	checksums map[int]string
+	overtaken bool // see Memory.overtake
 }
 
 // A writeRequest is a request to change a bucket that has been received completely.
@@ -52,10 +53,15 @@ var (
 	noSuchUpload       = reply{status: http.StatusNotFound, code: "NoSuchUpload"}
 	preconditionFailed = reply{status: http.StatusPreconditionFailed, code: "PreconditionFailed"}
 	invalidRequest     = reply{status: http.StatusBadRequest, code: "InvalidRequest"}
+	requestConflict    = reply{status: http.StatusConflict, code: "ConditionalRequestConflict"}
 	notImplemented     = reply{status: http.StatusNotImplemented, code: "NotImplemented"}
 )
 
 func (r reply) send(w http.ResponseWriter) {
+	if r == preconditionFailed {
+		refuseCondition(w)
+		return
+	}
 	if r.code != "" {
 		writeError(w, r.status, r.code)
 		return
@@ -81,7 +87,7 @@ func (s *Server) serveWrite(w http.ResponseWriter, req writeRequest, faults *inj
 	creates := req.method != http.MethodDelete && !req.query.Has("uploadId")
 	unencrypted := faults.Encryption != "" && req.header.Get("X-Amz-Server-Side-Encryption") != faults.Encryption
 	switch {
-	case faults.RejectConditions && req.header.Get("If-Match")+req.header.Get("If-None-Match") != "":
+	case faults.RejectConditions && req.isConditional():
 		notImplemented.send(w)
 	case !writable, faults.ReadOnly, creates && unencrypted:
 		writeError(w, http.StatusForbidden, "AccessDenied")
@@ -102,6 +108,10 @@ func (s *Server) serveWrite(w http.ResponseWriter, req writeRequest, faults *inj
 	default:
 		m.apply(req).send(w)
 	}
+}
+
+func (r writeRequest) isConditional() bool {
+	return r.header.Get("If-Match") != "" || r.header.Get("If-None-Match") != ""
 }
 
 func (r writeRequest) isIntact() bool {
@@ -236,7 +246,7 @@ func (m *Memory) copyObject(r writeRequest) reply {
 }
 
 func (m *Memory) copyPart(r writeRequest, u *upload, number int) reply {
-	if u.checksums != nil {
+	if u.checksums != nil && !isDirectoryBucket(r.bucket) {
 		return invalidRequest // as in MinIO
 	}
 	source, ok := m.sourceOf(r)
@@ -250,9 +260,7 @@ func (m *Memory) copyPart(r writeRequest, u *upload, number int) reply {
 	if spec, ok := strings.CutPrefix(r.header.Get("X-Amz-Copy-Source-Range"), "bytes="); ok {
 		start, end = parseRange(spec, source.Size)
 	}
-	part := source.slice(start, end)
-	u.parts[number] = part
-	return reply{status: http.StatusOK, body: `<CopyPartResult><ETag>"` + part.ETag + `"</ETag></CopyPartResult>`}
+	return u.addCopy(number, source.slice(start, end))
 }
 
 func (m *Memory) complete(r writeRequest, id string) reply {
@@ -288,6 +296,9 @@ func (m *Memory) complete(r writeRequest, id string) reply {
 	}
 	if refusal, ok := m.checkHeaders(r); !ok {
 		return refusal
+	}
+	if u.overtaken && r.isConditional() {
+		return requestConflict
 	}
 	obj := concatenate(r.key, parts)
 	obj.Header = u.header

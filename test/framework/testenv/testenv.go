@@ -32,9 +32,10 @@ var original = os.Environ()
 func Original() []string { return slices.Clone(original) }
 
 // Minimal returns the environment for a program that must inherit nothing from the test. It has
-// the given NAME=VALUE pairs, and the place for coverage data.
+// the given NAME=VALUE pairs and the place for coverage data, and keeps the program from EC2's
+// metadata service.
 func Minimal(pairs ...string) []string {
-	return append([]string{"GOCOVERDIR=" + os.Getenv("GOCOVERDIR")}, pairs...)
+	return append([]string{"GOCOVERDIR=" + os.Getenv("GOCOVERDIR"), "AWS_EC2_METADATA_DISABLED=true"}, pairs...)
 }
 
 func init() {

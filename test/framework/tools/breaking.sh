@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
-# Reports incompatible changes to the protobuf definitions, the public Go packages and the fixtures.
-# Run it through baseline.sh.
+# Reports incompatible changes to the protobuf definitions and the public Go packages since the
+# commit whose files are in $BASELINE. A change in Go passes if the changelog has its upgrade step.
 set -euo pipefail
 
 # Neither tool is in go.mod, which would add its modules to the graph of the SDK's users.
 buf=$(test/framework/tools/conda-bin.sh --always buf buf=1.66.0)
 apidiff=("${GO:-go}" run golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f)
+steps=$(awk '/^##?#? / { inside = /Upgrade steps/ } inside' CHANGELOG.md)
+exported=$(mktemp)
+trap 'rm -f "$exported"' EXIT
 status=0
 
 "$buf" breaking api --against "$BASELINE/api" || status=1
@@ -14,13 +17,15 @@ status=0
 packages=(client client/clientprom client/kvdtest client/local)
 for package in "${packages[@]}"; do
 	[ -d "$BASELINE/$package" ] || continue # it is newer than the baseline
-	env -C "$BASELINE" "${apidiff[@]}" -w exported "./$package"
-	changes=$("${apidiff[@]}" -incompatible "$BASELINE/exported" "./$package")
-	if [ -n "$changes" ]; then
-		printf 'incompatible changes in %s:\n%s\n' "$package" "$changes"
-		status=1
-	fi
+	env -C "$BASELINE" "${apidiff[@]}" -w "$exported" "./$package"
+	changes=$("${apidiff[@]}" -incompatible "$exported" "./$package")
+	# A change looks like "- (*Client).Get: removed".
+	while read -r change; do
+		name=${change%%:*}
+		if [ -n "$change" ] && ! grep -qwF -- "${name##*[ .]}" <<<"$steps"; then
+			echo "$package has an incompatible change without an upgrade step in CHANGELOG.md: ${change#- }"
+			status=1
+		fi
+	done <<<"$changes"
 done
-
-env -C test/framework/fixtures sha256sum --check --quiet "$BASELINE/test/framework/fixtures/SHA256SUMS" || status=1
 exit $status

@@ -1,6 +1,6 @@
 """Check that unmodified libraries on two hosts can share files.
 
-Usage: hosts.py PROGRAM LOCAL A B, where A and B are two mounts of one namespace.
+Usage: hosts.py PROGRAM LOCAL A B [ROUNDS], where A and B are two mounts of one namespace.
 """
 
 import json
@@ -14,7 +14,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-ROUNDS = 50
+ROUNDS = int(sys.argv[5]) if len(sys.argv) > 5 else 50
 ROWS = 2000
 TIMEOUT = 120
 
@@ -83,4 +83,4 @@ def shown_steps(address):
 
 
 if __name__ == "__main__":
-    {"datasets_cache": datasets_cache, "tensorboard": tensorboard}[sys.argv[1]](*map(Path, sys.argv[2:]))
+    {"datasets_cache": datasets_cache, "tensorboard": tensorboard}[sys.argv[1]](*map(Path, sys.argv[2:5]))

@@ -88,6 +88,8 @@ type Spec struct {
 	Revision  string `json:"revision,omitempty"` // an ID, never a tag
 	ReadOnly  bool   `json:"read_only,omitempty"`
 	FileMode  uint32 `json:"file_mode,omitempty"` // zero for the default
+	// SkipInvalid accepts a revision that lacks names which kvd cannot serve.
+	SkipInvalid bool `json:"skip_invalid,omitempty"`
 }
 
 // Files are what a process must keep open in order to serve a mount later.

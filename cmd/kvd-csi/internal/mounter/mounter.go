@@ -247,6 +247,9 @@ func (m *mounter) args(e *entry) []string {
 	if e.spec.Revision != "" {
 		args = append(args, "--revision="+e.spec.Revision)
 	}
+	if e.spec.SkipInvalid {
+		args = append(args, "--skip-invalid")
+	}
 	if e.spec.FileMode != 0 {
 		args = append(args, fmt.Sprintf("--file-mode=%04o", e.spec.FileMode))
 	}

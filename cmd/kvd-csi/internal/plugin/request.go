@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/ipc"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/frontend/mount"
 )
 
@@ -98,6 +99,7 @@ func parseRequest(req *csi.NodePublishVolumeRequest, audience string) (volume, e
 }
 
 func (v *volume) setAttributes(attributes map[string]string) error {
+	switches := map[string]*bool{"writable": &v.Writable, "client": &v.Client, "skipInvalid": &v.Spec.SkipInvalid}
 	for _, name := range slices.Sorted(maps.Keys(attributes)) {
 		switch value := attributes[name]; {
 		case strings.HasPrefix(name, kubeletPrefix):
@@ -107,10 +109,12 @@ func (v *volume) setAttributes(attributes map[string]string) error {
 				return fmt.Errorf(`the attribute "url": %w`, err)
 			}
 			v.URL = url
-		case name == "writable" && value != "true":
-			return fmt.Errorf(`the attribute "writable" is %q; set it to "true" or remove it`, value)
-		case name == "writable":
-			v.Writable = true
+		case switches[name] != nil:
+			on, err := parse.Bool(value)
+			if err != nil {
+				return fmt.Errorf("the attribute %q is %s: %w", name, parse.Quote(value), err)
+			}
+			*switches[name] = on
 		case name == "namespace":
 			v.Spec.Namespace = value
 		case name == "prefix":
@@ -125,13 +129,9 @@ func (v *volume) setAttributes(attributes map[string]string) error {
 				return fmt.Errorf(`the attribute "fileMode" is %.100q: %w`, value, err)
 			}
 			v.Spec.FileMode = mode
-		case name == "client" && value != "true":
-			return fmt.Errorf(`the attribute "client" is %q; set it to "true" or remove it`, value)
-		case name == "client":
-			v.Client = true
 		default:
-			return fmt.Errorf("unknown attribute %q; use url and writable, or namespace and prefix, with revision and "+
-				"fileMode; or client", name)
+			return fmt.Errorf("unknown attribute %q; use url and writable, or namespace and prefix, with revision, "+
+				"skipInvalid and fileMode; or client", name)
 		}
 	}
 	switch spec := v.Spec; {

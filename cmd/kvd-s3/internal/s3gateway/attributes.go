@@ -67,12 +67,16 @@ const maxTags = 10
 
 // attributesOfCopy combines the attributes of a copy's source and of its request, as the request's
 // directives say. Unlike in S3, a copy keeps its source's encryption, which a request cannot ask for, and
-// by default its storage class.
+// by default its storage class. It also keeps the hash in the source's metadata, which stands in for the ETag.
 func attributesOfCopy(source, request kvd.Info, in s3response.CopyObjectInput) kvd.Info {
 	result := source
 	if in.MetadataDirective == types.MetadataDirectiveReplace {
 		result = request
 		result.ContentType = cmp.Or(request.ContentType, defaultContentType)
+		if hash, ok := source.Metadata[kvd.MetadataMD5]; ok {
+			result.Metadata = map[string]string{kvd.MetadataMD5: hash}
+			maps.Copy(result.Metadata, request.Metadata)
+		}
 	}
 	headers := map[string]string{}
 	maps.Copy(headers, result.Headers)

@@ -55,6 +55,22 @@ func TestVersionErrorIsNotRetried(t *testing.T) {
 	require.Equal(t, err.Error(), response.Description)
 }
 
+func TestListingFailsAtAnInvalidName(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, false)
+	for _, key := range []string{"bad/a//b", "bad/c", "good/a"} {
+		c.objects.Put(key, nil)
+	}
+	e := c.serve(t, Config{})
+	for _, in := range []s3.ListObjectsV2Input{{}, {Prefix: new("bad/")}, {Prefix: new("bad/a/"), Delimiter: new("/")}} {
+		in.Bucket = new("cache")
+		_, err := e.ListObjectsV2(t.Context(), &in)
+		requireCode(t, "InvalidObjectName", err)
+		require.ErrorContains(t, err, "bad/a//")
+	}
+	require.Equal(t, []string{"good/a"}, e.keys(&s3.ListObjectsV2Input{Bucket: new("cache"), Prefix: new("good/")}))
+}
+
 func TestSkippedNamesAreReported(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, false)
@@ -63,7 +79,7 @@ func TestSkippedNamesAreReported(t *testing.T) {
 	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
 	require.NoError(t, err)
 	defer log.Close()
-	g := c.newGateway(t, Config{})
+	g := c.newGateway(t, Config{SkipInvalid: true})
 	g.log = slog.New(slog.NewTextHandler(log, nil))
 	e := serve(t, g)
 	require.Equal(t, []string{"good"}, e.keys(&s3.ListObjectsV2Input{Bucket: new("cache")}))

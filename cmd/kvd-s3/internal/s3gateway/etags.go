@@ -22,6 +22,9 @@ import (
 //  2. The ETag of the object in an S3 origin.
 //  3. The SDK's ETag, which has a hyphen.
 //
+// The cluster forgets the first ETag some time after the upload. If the origin's ETag is not the same
+// hash, the upload has put the hash in the object's metadata, where rclone finds it.
+//
 // A file that is written through a mount thus has the third ETag until its upload, and then the
 // second. A download that began before the upload still names the third in If-Match, and must not
 // fail. Conditions therefore accept the SDK's ETag too, which identifies the contents just as well.

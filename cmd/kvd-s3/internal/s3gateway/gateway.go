@@ -69,6 +69,8 @@ type Config struct {
 	MaxRequests int
 	// StallTimeout is how long a request may wait for the cluster or an origin without progress.
 	StallTimeout time.Duration
+	// SkipInvalid makes listings omit the names that kvd cannot serve, instead of failing.
+	SkipInvalid bool
 
 	Registry prometheus.Registerer
 	Logger   *slog.Logger
@@ -83,10 +85,11 @@ type Gateway struct {
 	hosts      *hostcheck.Policy
 	clients    *pool
 	metrics    *metrics
+	clock      listClock
 	slots      chan struct{} // one element per request in progress
 }
 
-// New returns a Gateway, which the caller must shut down. It does not wait for the cluster.
+// New returns a Gateway, which the caller must close. It does not wait for the cluster.
 func New(cfg Config) *Gateway {
 	cfg.StallTimeout = cmp.Or(cfg.StallTimeout, defaultStallTimeout)
 	// Outlast a restart of the cluster, but let the SDK give up first, because it can say why.
@@ -101,6 +104,7 @@ func New(cfg Config) *Gateway {
 		hosts:      hostcheck.New(cfg.AllowedHosts...),
 		clients:    newPool(cfg.Client, cfg.Registry),
 		metrics:    newMetrics(cfg.Registry),
+		clock:      newListClock(),
 		slots:      make(chan struct{}, cmp.Or(cfg.MaxRequests, DefaultMaxRequests)),
 	}
 	g.clients.learnTimeline()
@@ -132,10 +136,10 @@ func (g *Gateway) Serve(l net.Listener) error {
 }
 
 // Shutdown stops accepting requests and waits for those in progress until ctx is done.
-func (g *Gateway) Shutdown(ctx context.Context) error {
-	defer g.clients.close()
-	return g.app.ShutdownWithContext(ctx)
-}
+func (g *Gateway) Shutdown(ctx context.Context) error { return g.app.ShutdownWithContext(ctx) }
+
+// Close ends the connections to the cluster. Call it after Shutdown.
+func (g *Gateway) Close() { g.clients.close() }
 
 func (g *Gateway) serve(c fiber.Ctx) error {
 	op := findOperation(c)

@@ -138,6 +138,7 @@ func serve(t *testing.T, g *Gateway) *endpoint {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
 		_ = g.Shutdown(ctx) // waits in vain for connections that were dialed but never used
+		g.Close()
 	})
 	credentials, _ := g.cfg.Keyring.Credentials()
 	return endpoint{t: t, gateway: g, addr: l.Addr().String()}.as(credentials)

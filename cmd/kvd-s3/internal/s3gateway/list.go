@@ -2,6 +2,8 @@ package s3gateway
 
 import (
 	"context"
+	"fmt"
+	"net/http"
 	"net/url"
 	"strconv"
 	"strings"
@@ -19,28 +21,37 @@ import (
 
 // A listQuery selects a page of a listing.
 type listQuery struct {
-	prefix, delimiter, after string
-	limit                    int
+	prefix, delimiter string
+	marker            string // where the previous page has ended; see marker.go
+	after             string
+	limit             int
 }
 
 // A page is a part of a listing.
 type page struct {
-	items     []kvd.Item
-	truncated bool
-	skipped   kvd.Skipped
+	items   []kvd.Item
+	next    string // the marker of the next page, or empty if there is none
+	skipped kvd.Skipped
 }
 
-// list returns a page. S3 has no way to say that names are missing from it, so kvd's own response
-// headers do. Most clients ignore those, so the log says it too.
+// list returns a page. S3 has no way to say that names are missing from it, and a client would copy or
+// train on the rest as if that were all. Such a page is therefore an error, unless the operator has chosen
+// otherwise. kvd's own response headers and the log then report the names.
 func (r *request) list(bucket string, q listQuery) (page, error) {
 	p, err := r.fetchPage(bucket, q)
-	if p.skipped.Count > 0 {
-		r.http.Set("X-Kvd-Skipped-Count", strconv.FormatInt(p.skipped.Count, 10))
-		r.http.Set("X-Kvd-Skipped-Example", url.PathEscape(p.skipped.Example))
-		r.log.Warn("a listing omits names in the origin that kvd cannot serve",
-			"bucket", bucket, "prefix", q.prefix, "count", p.skipped.Count, "example", p.skipped.Example)
+	if err != nil || p.skipped.Count == 0 {
+		return p, err
 	}
-	return p, err
+	if !r.skipInvalid {
+		return page{}, apiError(http.StatusBadRequest, "InvalidObjectName", fmt.Sprintf(
+			"The listing would omit names in the origin that kvd cannot serve, such as %s. "+
+				"Rename them in the origin, or start kvd-s3 with --skip-invalid.", p.skipped.Example))
+	}
+	r.http.Set("X-Kvd-Skipped-Count", strconv.FormatInt(p.skipped.Count, 10))
+	r.http.Set("X-Kvd-Skipped-Example", url.PathEscape(p.skipped.Example))
+	r.log.Warn("a listing omits names in the origin that kvd cannot serve",
+		"bucket", bucket, "prefix", q.prefix, "count", p.skipped.Count, "example", p.skipped.Example)
+	return p, nil
 }
 
 func (r *request) fetchPage(bucket string, q listQuery) (page, error) {
@@ -48,23 +59,39 @@ func (r *request) fetchPage(bucket string, q listQuery) (page, error) {
 	if err != nil || q.limit == 0 {
 		return page{}, err
 	}
+	m := marker{key: q.marker}
+	if c.Origin() != "" {
+		m = parseMarker(q.marker)
+	}
 	var p page
-	items := c.List(r.ctx, []byte(q.prefix), core.KeysOnly(), core.CountSkipped(&p.skipped),
-		core.Delimiter([]byte(q.delimiter)), core.StartAfter([]byte(q.after)), core.Limit(q.limit+1))
-	for item, err := range items {
+	opts := []core.ListOption{
+		core.KeysOnly(),
+		core.CountSkipped(&p.skipped),
+		core.Delimiter([]byte(q.delimiter)),
+		core.StartAfter([]byte(max(m.key, q.after))),
+		core.Limit(q.limit + 1),
+	}
+	began, continues := r.clock.began(m)
+	if continues {
+		opts = append(opts, core.Continues(began))
+	}
+	ctx := core.WithScanProgress(r.ctx, func() { r.watchdog.Reset(r.stallTimeout) })
+	for item, err := range c.List(ctx, []byte(q.prefix), opts...) {
 		if err != nil {
 			return page{}, err
 		}
 		if len(p.items) == q.limit {
-			p.truncated = true
+			m.key = string(p.items[q.limit-1].Key)
+			if !continues && c.IsUnsorted() {
+				m = r.clock.stamp(m, began)
+			}
+			p.next = m.String()
 			break
 		}
 		p.items = append(p.items, item)
 	}
 	return p, nil
 }
-
-func (p page) lastKey() string { return string(p.items[len(p.items)-1].Key) }
 
 func (p page) entries(e keyEncoding) (objects []s3response.Object, prefixes []types.CommonPrefix) {
 	for _, item := range p.items {
@@ -110,7 +137,7 @@ func (e keyEncoding) encode(key string) *string {
 func (bucketBackend) ListObjects(ctx context.Context, in *s3.ListObjectsInput) (s3response.ListObjectsResult, error) {
 	r := requestOf(ctx)
 	p, err := r.list(*in.Bucket,
-		listQuery{prefix: *in.Prefix, delimiter: *in.Delimiter, after: *in.Marker, limit: int(*in.MaxKeys)})
+		listQuery{prefix: *in.Prefix, delimiter: *in.Delimiter, marker: *in.Marker, limit: int(*in.MaxKeys)})
 	e := r.keyEncoding()
 	out := s3response.ListObjectsResult{
 		Name:         in.Bucket,
@@ -118,13 +145,11 @@ func (bucketBackend) ListObjects(ctx context.Context, in *s3.ListObjectsInput) (
 		Delimiter:    e.encode(*in.Delimiter),
 		Marker:       e.encode(*in.Marker),
 		MaxKeys:      in.MaxKeys,
-		IsTruncated:  &p.truncated,
+		NextMarker:   e.encode(p.next),
+		IsTruncated:  aws.Bool(p.next != ""),
 		EncodingType: types.EncodingType(e),
 	}
 	out.Contents, out.CommonPrefixes = p.entries(e)
-	if p.truncated {
-		out.NextMarker = e.encode(p.lastKey())
-	}
 	return out, err
 }
 
@@ -132,14 +157,15 @@ func (bucketBackend) ListObjectsV2(
 	ctx context.Context, in *s3.ListObjectsV2Input,
 ) (s3response.ListObjectsV2Result, error) {
 	r := requestOf(ctx)
-	after, err := url.QueryUnescape(*in.ContinuationToken)
+	token, err := url.QueryUnescape(*in.ContinuationToken)
 	if err != nil {
 		return s3response.ListObjectsV2Result{}, s3err.GetAPIError(s3err.ErrInvalidRequest)
 	}
 	p, err := r.list(*in.Bucket, listQuery{
 		prefix:    *in.Prefix,
 		delimiter: *in.Delimiter,
-		after:     max(after, *in.StartAfter),
+		marker:    token,
+		after:     *in.StartAfter,
 		limit:     int(*in.MaxKeys),
 	})
 	e := r.keyEncoding()
@@ -151,12 +177,10 @@ func (bucketBackend) ListObjectsV2(
 		ContinuationToken: backend.GetPtrFromString(*in.ContinuationToken),
 		KeyCount:          aws.Int32(int32(len(p.items))),
 		MaxKeys:           in.MaxKeys,
-		IsTruncated:       &p.truncated,
+		IsTruncated:       aws.Bool(p.next != ""),
 		EncodingType:      types.EncodingType(e),
 	}
 	out.Contents, out.CommonPrefixes = p.entries(e)
-	if p.truncated {
-		out.NextContinuationToken = urlEncoding.encode(p.lastKey())
-	}
+	out.NextContinuationToken = urlEncoding.encode(p.next)
 	return out, err
 }

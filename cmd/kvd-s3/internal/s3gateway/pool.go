@@ -3,8 +3,6 @@ package s3gateway
 import (
 	"context"
 	"fmt"
-	"maps"
-	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -77,7 +75,7 @@ func (p *pool) acquire(key poolKey) *entry {
 	if e == nil {
 		key.namespace = strings.Clone(key.namespace) // it aliases the request's buffer
 		e = &entry{key: key, dialed: make(chan struct{}), close: func() {}, users: 1}
-		e.idle = time.AfterFunc(idleTimeout, func() { p.evict(e) })
+		e.idle = time.AfterFunc(idleTimeout, func() { p.expire(e) })
 		p.entries[key] = e
 		p.dials++
 		go p.dial(e, p.dials)
@@ -163,10 +161,7 @@ func (p *pool) evict(e *entry) {
 
 func (p *pool) close() {
 	p.cancel()
-	p.mu.Lock()
-	all := slices.Collect(maps.Values(p.entries))
-	p.mu.Unlock()
-	for _, e := range all {
+	for _, e := range p.all() {
 		p.evict(e)
 	}
 }

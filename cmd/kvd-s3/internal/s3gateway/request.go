@@ -30,6 +30,9 @@ type request struct {
 	log     *slog.Logger
 	clients *pool
 	metrics *metrics
+	clock   listClock
+
+	skipInvalid bool // see Config
 
 	operation string
 	started   time.Time
@@ -58,9 +61,11 @@ func (g *Gateway) begin(c fiber.Ctx, operation string) *request {
 		log:          g.log,
 		clients:      g.clients,
 		metrics:      g.metrics,
+		clock:        g.clock,
 		operation:    operation,
 		started:      time.Now(),
 		status:       http.StatusOK,
+		skipInvalid:  g.cfg.SkipInvalid,
 		stallTimeout: g.cfg.StallTimeout,
 	}
 	r.ctx, r.cancel = context.WithCancelCause(context.Background())

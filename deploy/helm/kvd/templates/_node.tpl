@@ -72,6 +72,8 @@ containers:
       - --transports=shm,tcp
       {{- else if $.Values.rdma.require }}
       - --require-rdma
+      {{- else if .values.rdma.resource }}
+      - --transports=shm,verbs,tcp
       {{- end }}
       {{- range $.Values.stores }}
       - {{ print "--store=" . | quote }}
@@ -139,11 +141,14 @@ containers:
       {{- end }}
     volumeMounts:
       - { name: credentials, mountPath: /etc/kvd/credentials, readOnly: true }
+      # A node sorts long listings in a temporary file.
+      - { name: tmp, mountPath: /tmp }
       {{- range concat .mounts $hostMounts $.Values.extraVolumeMounts }}
       - {{ toJson . }}
       {{- end }}
 volumes:
   - {{ include "kvd.shmVolume" $ }}
+  - { name: tmp, emptyDir: {} }
   - {{- include "kvd.credentialsVolume" (list $ "tls.crt" "tls.key" "root.token") | nindent 4 }}
   {{- range concat .volumes $.Values.extraVolumes }}
   - {{ toJson . }}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/fsutil"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 )
@@ -34,13 +35,12 @@ const (
 
 // sizeFrom returns the size in a variable, or zero if that is not set.
 func sizeFrom(variable string) (uint64, error) {
-	text := os.Getenv(variable)
-	if text == "" {
-		return 0, nil
+	size, err := parse.Env(variable, parse.Size)
+	if err != nil {
+		return 0, fmt.Errorf("%w: %w", kvd.ErrInvalid, err)
 	}
-	size, err := humanize.ParseBytes(text)
-	if err != nil || size == 0 {
-		return 0, fmt.Errorf("%w: %s is %q: expected a size such as 4GiB", kvd.ErrInvalid, variable, text)
+	if size == 0 && os.Getenv(variable) != "" {
+		return 0, fmt.Errorf("%w: %s is 0: expected a size such as 4GiB", kvd.ErrInvalid, variable)
 	}
 	return size, nil
 }
@@ -50,7 +50,8 @@ func sizeFrom(variable string) (uint64, error) {
 //
 // The nodes do not communicate. Each looks at the directories of the others. Of the space that the metadata leaves, it
 // takes what the running ones do not use, but at least an equal share. While the total exceeds the budget, it deletes
-// the chunks of the stopped ones. It deletes their metadata only if space is short and metadata takes half of it.
+// the chunks of the stopped ones. It deletes their metadata only if space is short and metadata takes half of it, and
+// never if they may have tags.
 type diskShare struct {
 	dir    *localcache.Dir // the node's own, which it has locked
 	budget uint64
@@ -147,7 +148,7 @@ func (s *diskShare) balance() {
 	}
 	for _, other := range others {
 		nearlyFull := chunks+metadata > s.budget-s.budget/4
-		if nearlyFull && metadata > s.budget/2 && other.evict((*localcache.Dir).Remove) {
+		if nearlyFull && metadata > s.budget/2 && other.evict(removeUntagged) {
 			metadata -= other.metadata
 		}
 	}
@@ -209,6 +210,17 @@ func (n neighbor) evict(remove func(*localcache.Dir) error) bool {
 	defer func() { _ = dir.Close() }()
 	return dir.TryLock() == nil && remove(dir) == nil
 }
+
+// removeUntagged removes the directory of a stopped node, unless that may have tags.
+func removeUntagged(dir *localcache.Dir) error {
+	record, err := localcache.ReadRecord(dir.Entry(""))
+	if err != nil || !record.Untagged {
+		return errMayHaveTags
+	}
+	return dir.Remove()
+}
+
+var errMayHaveTags = errors.New("the cache may have tags")
 
 // deleteChunks deletes the cached bytes of a stopped node, which keeps its tags.
 func deleteChunks(dir *localcache.Dir) error {

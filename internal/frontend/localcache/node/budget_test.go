@@ -36,6 +36,7 @@ func TestChooseMemory(t *testing.T) {
 
 func TestDiskBudgetCoversTheDirectory(t *testing.T) {
 	const mib = 1 << 20
+	const dataName = "data"
 	root := t.TempDir()
 	write := func(path string, size int) {
 		require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o700))
@@ -56,6 +57,7 @@ func TestDiskBudgetCoversTheDirectory(t *testing.T) {
 	write(filepath.Join(localcache.LogDir(root), "log"), 1)
 	running := start("running", 2, 1)
 	stopped := start("stopped", 3, 1)
+	require.NoError(t, writeRecord(stopped, localcache.Record{Untagged: true}))
 	require.NoError(t, stopped.SetHeartbeat(false))
 	require.NoError(t, stopped.Close())
 	// The locks of other hosts may be invisible.
@@ -82,4 +84,7 @@ func TestDiskBudgetCoversTheDirectory(t *testing.T) {
 	write(filepath.Join(stopped.Path, dataName, "listing"), 20)
 	fill()
 	require.NoDirExists(t, stopped.Path)
+	write(filepath.Join(crashed.Path, dataName, "listing"), 20)
+	s.balance()
+	require.True(t, has(crashed, dataName), "a cache that may have tags is never removed")
 }

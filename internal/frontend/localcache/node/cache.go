@@ -21,7 +21,6 @@ import (
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/origin/cloud"
 	"github.com/kvd-io/kvd/server"
 )
@@ -37,6 +36,7 @@ const (
 type call struct {
 	conn      net.Conn
 	request   localcache.Request
+	arrived   time.Time
 	responded chan struct{}
 	// credentials delivers the client's answers. It is closed with the connection.
 	credentials chan *cloud.Credentials
@@ -67,6 +67,12 @@ type cache struct {
 	// used means that the cache is older than this process, or has been seen to have objects or revisions.
 	used bool
 
+	history history // as it is on disk
+	// lastTakeover is when the cache last began to look for the tags of other generations.
+	lastTakeover time.Time
+	// unreadable has the digests of the data directories whose tags this process has failed to take over, by path.
+	unreadable map[string]string
+
 	node   *server.Node
 	admin  *admin.Client
 	memory *memoryShare
@@ -93,8 +99,10 @@ func ServeCache(ctx context.Context, path string) error {
 		calls:  make(chan *call),
 		hangUp: make(chan *call),
 		users:  userSet{byID: map[string]*user{}},
+
+		unreadable: map[string]string{},
 	}
-	_, err = os.Stat(dir.Entry(dataName))
+	_, err = os.Stat(dataDir(dir))
 	c.empty = errors.Is(err, fs.ErrNotExist)
 	c.used = !c.empty
 	go localcache.Serve(listener, c.receive)
@@ -121,6 +129,7 @@ func ServeCache(ctx context.Context, path string) error {
 	}
 	_ = c.admin.Close()
 	err = errors.Join(err, stop(c.node))
+	c.keepTags()
 	c.disk.balance()
 	return errors.Join(err, dir.SetHeartbeat(false), c.removeIfEmpty())
 }
@@ -151,6 +160,7 @@ func (c *cache) receive(conn net.Conn) {
 		received.respond(localcache.Response{Failure: localcache.NewFailure(err)})
 		return
 	}
+	received.arrived = time.Now()
 	c.calls <- received
 	for {
 		var answer *cloud.Credentials
@@ -176,12 +186,12 @@ func (c *cache) start(ctx context.Context) (err error) {
 		return err
 	}
 	cfg := newConfig(c.dir, c.disk, c.memory, c.log)
-	cfg.Stores = origin.RequesterStores()
 	cfg.Requesters = &c.users.requesters
 	c.node, err = startDisposable(ctx, c.dir, cfg)
 	if err != nil {
 		return startError(c.dir.Path, err)
 	}
+	c.history, _ = readHistory(dataDir(c.dir)) // without one, a deleted tag returns at worst
 	c.memory.enforce(ctx, c.node.ShedLoad)
 	go c.disk.run(ctx)
 	c.admin, err = admin.Dial(clientConfig(c.dir).Config)
@@ -225,6 +235,7 @@ func (c *cache) serve(ctx context.Context, first *call) error {
 		case <-ticker.C:
 			c.users.expire()
 			c.sendHeartbeat()
+			c.keepTags() // a process that is killed cannot do it at the end
 			unused := time.Since(cmp.Or(c.lastUse, started))
 			stopping = c.dir.Removed() || (c.users.idle() && unused > idleTimeout)
 		case err := <-c.node.Fatal():
@@ -239,6 +250,14 @@ func (c *cache) serve(ctx context.Context, first *call) error {
 
 func (c *cache) sendHeartbeat() {
 	_ = c.dir.SetHeartbeat(true) // another follows soon
+	_ = c.dir.KeepWhileOpen()
+}
+
+// keepTags protects the data of a cache that has tags from cleaners, which may come while it is stopped.
+func (c *cache) keepTags() {
+	if len(c.history.Tags) > 0 {
+		localcache.KeepFiles(dataDir(c.dir))
+	}
 }
 
 // answer responds to a call, and reports whether that has stopped the cache.
@@ -250,6 +269,7 @@ func (c *cache) answer(ctx context.Context, received *call) (stopping bool) {
 		received.respond(localcache.Response{Status: c.status()})
 		return received.request.Stop && c.users.idle()
 	case store.View.IsCurrent():
+		c.takeOver(ctx, received)
 		c.users.register(received)
 		c.empty = false
 		c.save(localcache.Record{Service: store.Service, View: store.View, Cached: c.record.Cached})
@@ -274,6 +294,11 @@ func (c *cache) update(ctx context.Context) {
 		c.log.Warn("failed to measure the cached URLs", "err", err)
 		return
 	}
+	if err := c.recordTags(ctx); err != nil {
+		c.log.Warn("failed to record the tags", "err", err)
+		return
+	}
+	c.keepTags()
 	record := c.record
 	record.Cached = nil
 	for _, ns := range namespaces {
@@ -284,7 +309,8 @@ func (c *cache) update(ctx context.Context) {
 		c.used = c.used || c.mayHaveData(ctx, ns.Name, usage[ns.ID])
 	}
 	hasData := c.used && len(record.Cached) > 0
-	c.empty = !hasData && c.users.idle()
+	record.Untagged = len(c.history.Tags) == 0 && c.users.idle() && !localcache.HasOtherData(c.dir.Path)
+	c.empty = !hasData && record.Untagged
 	c.save(record)
 }
 
@@ -329,7 +355,7 @@ func (c *cache) status() localcache.Status {
 
 // removeIfEmpty removes the directory of a stopped cache that has no data.
 func (c *cache) removeIfEmpty() error {
-	if !c.empty {
+	if !c.empty || localcache.HasOtherData(c.dir.Path) {
 		return nil
 	}
 	return c.dir.Remove()

@@ -19,18 +19,20 @@ import (
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/machine"
+	"github.com/kvd-io/kvd/internal/base/memory"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/server"
 )
 
-// The subdirectories of a node's directory.
-const (
-	dataName   = "data"   // namespaces, listings, tags and writes
-	chunksName = "chunks" // cached bytes
-)
+// chunksName is the subdirectory of a node's directory that has the cached bytes.
+const chunksName = "chunks"
+
+// dataDir returns the subdirectory of a node's directory that has its namespaces, listings and tags.
+func dataDir(home *localcache.Dir) string { return home.Entry(localcache.DataName(home.Path)) }
 
 const (
 	// stopTimeout limits the shutdown of a node.
@@ -47,15 +49,23 @@ func newConfig(home *localcache.Dir, disk *diskShare, mem *memoryShare, log *slo
 	if len(shmSocket) > maxSocketPath { // only clients in this PID namespace can use the shorter path
 		shmSocket = fmt.Sprintf("/proc/%d%s", os.Getpid(), home.Entry("shm")[len("/proc/self"):])
 	}
+	cfg := baseConfig(home, mem.plan, log)
+	cfg.DiskCacheDirs = []string{home.Entry(chunksName)}
+	cfg.DiskCacheBytes = disk.budget
+	cfg.DiskCacheLimit = disk.limit.Load
+	cfg.ArenaLimit = mem.arenaLimit
+	cfg.Providers = []rdma.Provider{&shm.Provider{SocketPath: shmSocket}}
+	return cfg
+}
+
+// baseConfig returns the settings that a node needs even if it serves no reads.
+func baseConfig(home *localcache.Dir, plan memory.Budget, log *slog.Logger) server.Config {
 	return server.Config{
-		DataDir:        home.Entry(dataName),
-		DiskCacheDirs:  []string{home.Entry(chunksName)},
-		DiskCacheBytes: disk.budget,
-		DiskCacheLimit: disk.limit.Load,
-		Memory:         mem.plan,
-		ArenaLimit:     mem.arenaLimit,
-		Shards:         1,
-		Replication:    1,
+		DataDir:     dataDir(home),
+		Stores:      origin.RequesterStores(),
+		Memory:      plan,
+		Shards:      1,
+		Replication: 1,
 		// The defaults suit a server's disk. These let a node work within a small quota.
 		MinFreeDisk:    32 << 20,
 		LogRetainBytes: 16 << 20,
@@ -64,7 +74,6 @@ func newConfig(home *localcache.Dir, disk *diskShare, mem *memoryShare, log *slo
 		AdvertiseAddr: localcache.Endpoint,
 		Listen:        func(string, string) (net.Listener, error) { return home.Listen(localcache.NodeSocket) },
 		Dial:          dialer(home),
-		Providers:     []rdma.Provider{&shm.Provider{SocketPath: shmSocket}},
 		HostID:        shm.HostID(),
 		Logger:        log,
 	}
@@ -115,7 +124,7 @@ func isUnusable(err error, dataDir string) bool {
 }
 
 func discardData(dir *localcache.Dir) error {
-	return errors.Join(os.RemoveAll(dir.Entry(chunksName)), os.RemoveAll(dir.Entry(dataName)))
+	return errors.Join(os.RemoveAll(dir.Entry(chunksName)), os.RemoveAll(dataDir(dir)))
 }
 
 func stop(n *server.Node) error {

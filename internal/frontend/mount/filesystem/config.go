@@ -20,6 +20,8 @@ type Config struct {
 	ReadOnly bool
 	// Direct means that Client has no cluster, and writes straight to the bucket.
 	Direct bool
+	// LocalLocks makes file locks exclude only the programs that use this mount.
+	LocalLocks bool
 
 	// MaxAge is how long programs may miss a change that was made elsewhere. Client must keep to its part of
 	// that time; see [AgeShares]. Package mount supplies a default for zero.
@@ -31,11 +33,12 @@ type Config struct {
 	MaxInodes int
 
 	// SpoolDir is a local directory that holds up to SpoolBytes of writes that are not sequential,
-	// until their files are committed.
+	// until their files are committed. It also holds the removed files that are still open,
+	// which do not count toward SpoolBytes.
 	SpoolDir   string
 	SpoolBytes int64
 
-	// FileMode holds the permission bits of all regular files. Zero means 0644.
+	// FileMode holds the permission bits of all regular files, from which those of directories follow. Zero means 0644.
 	FileMode uint32
 	// UID and GID own all files.
 	UID, GID uint32

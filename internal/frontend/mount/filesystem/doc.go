@@ -15,9 +15,10 @@
 //   - A handle is the result of one call to open.
 //   - A lockTable holds the programs' file locks, and the cluster's locks that cover them.
 //
-// Six protocols have an overview at the top of their file: committing and discarding changes in
-// handle.go, logs in log.go, direct I/O in directio.go, file locks in locks.go, the kernel's retry of
-// an open in retry.go, and restoring inodes and handles after a restart in restore.go.
+// Seven protocols have an overview at the top of their file: committing and discarding changes in
+// handle.go, logs in log.go, direct I/O in directio.go, file locks in locks.go, removing an open file in
+// removed.go, the kernel's retry of an open in retry.go, and restoring inodes and handles after a restart
+// in restore.go.
 //
 // Mutexes are acquired in the order FS.renames, file.versionMu, file.mu, lockTable.updateSem,
 // and then those of the tables, which are never held across a request to the cluster.

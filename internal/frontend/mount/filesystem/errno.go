@@ -12,6 +12,8 @@ import (
 func errnoOf(err error) syscall.Errno {
 	var conflict *kvd.ConflictError
 	switch {
+	case errors.Is(err, errInUse):
+		return syscall.EBUSY
 	case errors.Is(err, kvd.ErrNotFound):
 		return syscall.ENOENT
 	case errors.Is(err, kvd.ErrDenied), errors.Is(err, kvd.ErrOriginDenied):

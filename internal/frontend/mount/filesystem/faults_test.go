@@ -175,7 +175,7 @@ func TestCheckLoss(t *testing.T) {
 		store := origin.DirStore(t.TempDir())
 		m := startCluster(t, store).namespace(t, admin.NamespaceSpec{Origin: store.URL, Writable: true}).mount()
 		report := func() string {
-			buf := bytes.Repeat([]byte("?"), LossReportSize)
+			buf := bytes.Repeat([]byte("?"), ReportSize)
 			require.Equal(t, fuse.OK, m.fs.Ioctl(nil, &fuse.IoctlIn{Cmd: LossIoctl}, nil, nil, buf))
 			return unix.ByteSliceToString(buf)
 		}

@@ -23,6 +23,8 @@ type fileEnv struct {
 	tree   tree
 	inodes *inodeTable
 	spool  *spoolArea
+	// copies holds the removed files that are still open. It shares the spool's directory, but has no limit.
+	copies *spoolArea
 	// appendedBytes is the size of all append buffers.
 	appendedBytes atomic.Int64
 	// invalidate makes the kernel drop a name from its cache, so that the next use looks the name
@@ -83,9 +85,10 @@ type file struct {
 	readWrite atomic.Bool
 
 	// versionMu is held while the inode switches to a version that another host has written. It
-	// also guards followedAt and divergedTag.
-	versionMu  sync.Mutex
-	followedAt time.Time // when the cluster was last asked whether the file has grown
+	// also guards followedAt, refreshedAt and divergedTag.
+	versionMu   sync.Mutex
+	refreshedAt uint64    // the value of core.LockState.Handovers at the latest refresh after a lock
+	followedAt  time.Time // when the cluster was last asked whether the file has grown
 	// divergedTag is the ETag hash of the last version of the file that turned out to be a rewrite
 	// by another host rather than an append. It saves comparing that version's contents again.
 	divergedTag uint64
@@ -622,6 +625,18 @@ func (t *fileTable) releaseLater(f *file) {
 	if unneeded != nil {
 		t.release(unneeded)
 	}
+}
+
+// releaseNow is like release, but also undoes an earlier releaseLater.
+func (t *fileTable) releaseNow(f *file) {
+	t.mu.Lock()
+	if c := t.open[f.node]; c.isRecent {
+		c.isRecent = false
+		c.refs--
+		t.recent[slices.Index(t.recent[:], f)] = nil
+	}
+	t.mu.Unlock()
+	t.release(f)
 }
 
 // lock locks the mutexes of files, which must be distinct and acquired. It does so in the order of

@@ -3,6 +3,8 @@ package filesystem
 import (
 	"cmp"
 	"errors"
+	"math"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -42,6 +44,7 @@ type FS struct {
 	shares     AgeShares
 	immutable  bool   // the mount shows a revision
 	baseID     uint64 // inodes with lower IDs predate the mount's latest restart
+	resumed    bool   // another process has served the mount before
 	kernel     Kernel
 	logLimiter *rate.Limiter
 	// skipLimiter limits warnings of hidden names. Only the log reports those, so failures must not
@@ -53,10 +56,12 @@ type FS struct {
 	handles registry[handle]
 	dirs    registry[dirHandle]
 	retries retryTable
+	removed sync.Map // by *inode, the *file that keepingReadable holds for the readers of a removed file
 
 	locks     *lockTable
 	lockCalls registry[lockCall]
 	nameCheck nameCheck
+	refusals  *lockRefusals
 
 	renames *renameLock
 }
@@ -80,6 +85,7 @@ func New(cfg Config, kernel Kernel) *FS {
 		tree:   tree{client: cfg.Client, timeout: cfg.Timeout, direct: cfg.Direct},
 		inodes: newInodeTable(cfg.Prefix),
 		spool:  &spoolArea{dir: cfg.SpoolDir, limit: cfg.SpoolBytes},
+		copies: &spoolArea{dir: cfg.SpoolDir, limit: math.MaxInt64},
 		// Notify from another goroutine. The notification needs the directory's lock in the kernel,
 		// which may be held until the current request is answered.
 		invalidate: func(l dentry) { go fs.kernel.EntryNotify(l.parent.id, l.name) },
@@ -90,8 +96,9 @@ func New(cfg Config, kernel Kernel) *FS {
 	}
 	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
 	fs.retries = retryTable{files: &fs.files, pending: map[retryID]*retry{}}
+	fs.refusals = newLockRefusals()
 	fs.renames = newRenameLock(fs.inodes)
-	var service lockService = &localLockService{logger: cfg.Logger}
+	var service lockService = localLockService{}
 	if sharesLocks(cfg) {
 		service = cfg.Client
 	}
@@ -349,13 +356,16 @@ func (fs *FS) setOwner(caller *fuse.Owner) {
 }
 
 func (fs *FS) modeOf(a attr) uint32 {
+	mode := cmp.Or(fs.cfg.FileMode, defaultFileMode)
 	switch {
 	case a.isDir:
-		return syscall.S_IFDIR | 0o755
+		// Whoever may not read the files may not list their names either.
+		readers := mode & 0o044
+		return syscall.S_IFDIR | 0o700 | readers | readers>>2
 	case a.isSymlink:
 		return syscall.S_IFLNK | 0o777
 	}
-	return syscall.S_IFREG | cmp.Or(fs.cfg.FileMode, defaultFileMode)
+	return syscall.S_IFREG | mode
 }
 
 func (fs *FS) GetAttr(_ <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {

@@ -38,6 +38,8 @@ type dirHandle struct {
 	// listedAt is zero for the first page, which the mount builds locally.
 	listed   seqNum
 	listedAt time.Time
+
+	uploads *uploadWait // nil unless UploadsIoctl has begun one
 }
 
 func (fs *FS) OpenDir(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
@@ -48,7 +50,13 @@ func (fs *FS) OpenDir(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fus
 	return fuse.OK
 }
 
-func (fs *FS) ReleaseDir(in *fuse.ReleaseIn) { fs.dirs.remove(in.Fh) }
+func (fs *FS) ReleaseDir(in *fuse.ReleaseIn) {
+	if d := fs.dirs.remove(in.Fh); d != nil {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.uploads.stop()
+	}
+}
 
 // FsyncDir has nothing to do, because a change to a directory is already durable when its system
 // call returns.
@@ -127,8 +135,11 @@ func (fs *FS) seek(d *dirHandle, position uint64) ([]entry, error) {
 		}
 		d.first += uint64(len(d.page))
 		d.page = slices.DeleteFunc(page, func(e entry) bool { return d.local[e.name] })
-		d.listed = listed
-		d.listedAt = listedAt
+		// All pages from an origin that does not list in order are as old as the first.
+		if d.listedAt.IsZero() || !fs.tree.client.IsUnsorted() {
+			d.listed = listed
+			d.listedAt = listedAt
+		}
 	}
 	return d.page[position-d.first:], nil
 }
@@ -193,9 +204,13 @@ func (fs *FS) Rmdir(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Stat
 	unshare := fs.renames.share(fs.inodes.get(in.NodeId))
 	defer unshare()
 	l := dentry{fs.inodes.get(in.NodeId), name}
+	dir := fs.keyAt(l, attr{isDir: true})
 	err := fs.checkEmpty(l)
 	if err == nil {
 		err = fs.remove(l, attr{isDir: true})
+	}
+	if err == nil {
+		fs.tree.clearLeases(dir)
 	}
 	return fs.status("remove a directory", l.parent, err)
 }
@@ -222,7 +237,7 @@ func (fs *FS) checkEmpty(l dentry) error {
 		return syscall.ENOTEMPTY
 	}
 	dir := fs.keyAt(l, attr{isDir: true})
-	empty, err := fs.tree.holdsOnly(dir, dir)
+	empty, err := fs.tree.isEmpty(dir)
 	if err == nil && !empty {
 		return syscall.ENOTEMPTY
 	}
@@ -235,9 +250,11 @@ func (fs *FS) Unlink(_ <-chan struct{}, in *fuse.InHeader, name string) fuse.Sta
 	l := dentry{fs.inodes.get(in.NodeId), name}
 	// Lock the file while its key is removed, so that a concurrent commit cannot bring the key
 	// back.
-	unlock := fs.files.lock(fs.acquireAt(l))
+	files := fs.acquireAt(l)
+	unlock := fs.files.lock(files)
 	defer unlock()
-	return fs.status("remove a file", l.parent, fs.remove(l, attr{}))
+	err := fs.keepingReadable(l, files, func() error { return fs.remove(l, attr{}) })
+	return fs.status("remove a file", l.parent, err)
 }
 
 // acquireAt acquires the file at each of the given dentries, skipping those for which the kernel
@@ -298,13 +315,15 @@ func (fs *FS) renameFile(n *inode, from, to dentry, opts []core.WriteOption) err
 	unshare := fs.renames.share(from.parent, to.parent)
 	defer unshare()
 	f := fs.files.acquire(n)
-	unlock := fs.files.lock(append(fs.acquireAt(to), f))
+	files := append(fs.acquireAt(to), f)
+	unlock := fs.files.lock(files)
 	defer unlock()
 	if err := f.commitLocked(); err != nil {
 		return err
 	}
 	defer f.reopenRenamedLocked()
-	return fs.move(n, from, to, func(oldKey, newKey string) error { return fs.tree.rename(oldKey, newKey, opts...) })
+	rename := func(oldKey, newKey string) error { return fs.tree.rename(oldKey, newKey, opts...) }
+	return fs.keepingReadable(to, files, func() error { return fs.move(n, from, to, rename) })
 }
 
 func (fs *FS) renameDir(n *inode, from, to dentry) error {
@@ -330,8 +349,13 @@ func (fs *FS) renameDir(n *inode, from, to dentry) error {
 		}
 		defer f.reopenRenamedLocked()
 	}
+	oldDir := fs.inodes.key(n)
 	err := fs.move(n, from, to, fs.tree.renameDir)
-	if err != nil && errnoOf(err) == syscall.ESTALE {
+	if err == nil {
+		fs.tree.clearLeases(oldDir)
+		return nil
+	}
+	if errnoOf(err) == syscall.ESTALE {
 		// On ESTALE, the kernel would repeat the rename, find the files copied so far, and report
 		// ENOTEMPTY. Programs take that to mean that someone else has completed the destination.
 		return fmt.Errorf("%w: %s", syscall.EIO, err.Error())

@@ -15,8 +15,12 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-// maxFileSize is the size in bytes of the largest file that can be written.
-const maxFileSize = 1 << 43
+const (
+	// maxFileSize is the size in bytes of the largest file that can be written.
+	maxFileSize = 1 << 43
+	// lockFileSuffix ends the conventional name of a file whose existence is a lock.
+	lockFileSuffix = ".lock"
+)
 
 // errLookUpAgain is returned as ESTALE, on which the kernel looks the name up again and repeats the
 // request once.
@@ -48,6 +52,12 @@ func (fs *FS) Open(_ <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.S
 	if hasContents && canOverwrite(in.Flags) && !caller.Inspectable() {
 		fs.release(h)
 		return fs.status("open", f.node, errUnknownOpener)
+	}
+	if !hasContents {
+		if err := fs.refusals.checkOpen(lockAttempt{caller, fs.inodes.key(f.node)}, in.Flags); err != nil {
+			fs.release(h)
+			return fs.status("open", f.node, err)
+		}
 	}
 	if in.Flags&syscall.O_TRUNC != 0 {
 		if err := f.resize(func(int64) int64 { return 0 }); err != nil {
@@ -101,6 +111,9 @@ func (fs *FS) makeCurrent(f *file, r *core.Reader, opened seqNum) bool {
 
 func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	out.Fh = fs.handles.add(h)
+	if h.readable && !fs.cfg.ReadOnly {
+		fs.inodes.addReaders(h.file.node, 1)
+	}
 	// Keep the page cache across opens. The mount invalidates it explicitly when an inode changes.
 	out.OpenFlags = fuse.FOPEN_KEEP_CACHE
 	if h.directIO {
@@ -126,24 +139,46 @@ func (fs *FS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fus
 	if err := fs.tree.client.CheckKey([]byte(key)); err != nil {
 		return fs.status("create a file", l.parent, err)
 	}
-	var reservation *core.Reservation
-	if in.Flags&syscall.O_EXCL != 0 && sharesLocks(fs.cfg) {
-		var err error
-		reservation, err = fs.tree.reserve(key)
-		if errors.Is(err, kvd.ErrConflict) {
-			return fuse.Status(syscall.EEXIST) // Programs poll for lock files, so this is not logged.
-		}
-		if err != nil {
-			return fs.status("create a file", l.parent, err)
-		}
+	f, err := fs.createFile(l, key, in.Flags)
+	if errors.Is(err, kvd.ErrConflict) {
+		return fuse.Status(syscall.EEXIST) // Programs poll for lock files, so this is not logged.
 	}
-	fs.countNewFile(l.parent)
-	f := fs.files.acquire(fs.inodes.create(l, false))
-	f.create(in.Flags, reservation)
+	if err != nil {
+		return fs.status("create a file", l.parent, err)
+	}
 	h := newHandle(f, in.Flags|syscall.O_CREAT, fuseconn.Thread(in.Pid))
 	fs.fillEntry(&out.EntryOut, f.node)
 	fs.fillOpen(&out.OpenOut, h)
 	return fuse.OK
+}
+
+// createFile returns a new file, which the caller must release. With O_EXCL, it returns kvd.ErrConflict if it finds
+// that another host has created the file or is doing so.
+//
+// A cluster reserves the name until the commit. A bucket has no reservations, and imitating one would triple the
+// requests of cp and tar, which create all files with O_EXCL. Their conflicts are found in time by the commit. But a
+// program takes the creation of a lock file for having the lock, so such a file is committed at once.
+func (fs *FS) createFile(l dentry, key string, flags uint32) (*file, error) {
+	var reservation *core.Reservation
+	switch {
+	case flags&syscall.O_EXCL == 0:
+	case !fs.cfg.Direct:
+		var err error
+		if reservation, err = fs.tree.reserve(key); err != nil {
+			return nil, err
+		}
+	case sharesLocks(fs.cfg) && strings.HasSuffix(l.name, lockFileSuffix):
+		written, err := fs.tree.writeNew(key, "")
+		if err != nil {
+			return nil, err
+		}
+		fs.removeMarker(l.parent)
+		return fs.files.acquire(fs.inodes.createStored(l, written)), nil
+	}
+	fs.countNewFile(l.parent)
+	f := fs.files.acquire(fs.inodes.create(l, false))
+	f.create(flags, reservation)
+	return f, nil
 }
 
 func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
@@ -272,12 +307,23 @@ func (fs *FS) Fsync(_ <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 }
 
 func (fs *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
+	n := fs.inodes.get(in.NodeId)
+	if n != nil && canRead(in.Flags) { // a release is not admitted, so its inode may be unknown
+		fs.removeReader(n)
+	}
 	if h := fs.handles.remove(in.Fh); h != nil {
 		fs.release(h)
 	}
 	if !fs.locks.handles.isLost(in.Fh, true) {
-		n := fs.inodes.get(in.NodeId)
 		fs.logError("unlock", n, fs.unlockAtRelease(n, in.Fh))
+	}
+}
+
+// removeReader records the release of a handle that could read n.
+func (fs *FS) removeReader(n *inode) {
+	if !fs.cfg.ReadOnly {
+		fs.inodes.addReaders(n, -1)
+		fs.releaseRemoved(n)
 	}
 }
 
@@ -292,6 +338,9 @@ func (fs *FS) release(h *handle) {
 // releasing the handle would otherwise commit an empty file.
 func (fs *FS) AbortOpen(id uint64) {
 	h := fs.handles.remove(id)
+	if h.readable {
+		fs.removeReader(h.file.node)
+	}
 	if h.changed.Load() {
 		// The error is ignored, because no program is waiting for a result.
 		_ = h.file.discard(errKilled)

@@ -39,11 +39,9 @@ const (
 // not postpone a restart of the mount, and survive a crash of the serving process.
 func keepsLocks(cfg Config) bool { return !cfg.ReadOnly }
 
-// sharesLocks reports whether the mount's file locks exclude programs on other hosts, which is so
-// for a writable mount of a cluster. Only such a mount commits files before unlocking and fetches
-// other hosts' changes after locking. A mount that runs its own kvd node has no other hosts to pass
-// a lock to, so those steps would only add waits for the bucket.
-func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && !cfg.Direct }
+// sharesLocks reports whether the mount's file locks exclude programs on other hosts. Only such a
+// mount commits files before unlocking and fetches other hosts' changes after locking.
+func sharesLocks(cfg Config) bool { return !cfg.ReadOnly && !cfg.LocalLocks }
 
 // lockOf returns the lock that a request describes.
 func (fs *FS) lockOf(in *fuse.LkIn) lock {
@@ -87,7 +85,7 @@ func (fs *FS) GetLk(_ <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Stat
 }
 
 func (fs *FS) SetLk(_ <-chan struct{}, in *fuse.LkIn) fuse.Status {
-	return fs.setLock(context.Background(), in, time.After(releaseGrace))
+	return fs.setLock(context.Background(), in, false)
 }
 
 // SetLkw waits for a lock without a time limit. Any signal to the caller ends the wait with EINTR,
@@ -102,7 +100,7 @@ func (fs *FS) SetLkw(interrupted <-chan struct{}, in *fuse.LkIn) fuse.Status {
 		case <-ctx.Done():
 		}
 	}()
-	return fs.setLock(ctx, in, nil)
+	return fs.setLock(ctx, in, true)
 }
 
 // A lockCall represents a running call to setLock. If the program is killed while it waits for a
@@ -114,9 +112,9 @@ type lockCall struct {
 }
 
 // setLock acquires, changes or releases a lock. While another owner has a conflicting lock, setLock
-// waits. It fails with EAGAIN when giveUp is ready, and with EINTR when ctx is done. A call that
-// fails leaves the owner's locks as they were, except for the upgrade of a flock.
-func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Time) fuse.Status {
+// waits if blocking is set, and otherwise fails with EAGAIN. It fails with EINTR when ctx is done. A
+// call that fails leaves the owner's locks as they were, except for the upgrade of a flock.
+func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, blocking bool) fuse.Status {
 	want := fs.lockOf(in)
 	unlocksAll := want.mode == core.Unlocked && want.start == 0 && want.end == lastByte
 	if fs.locks.handles.isLost(in.Fh, unlocksAll) {
@@ -145,7 +143,10 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 	}
 	previous := fs.locks.all()
 	if err == nil {
-		err = fs.awaitLock(ctx, want, giveUp)
+		err = fs.awaitLock(ctx, want, blocking)
+	}
+	if want.owner.flock && !blocking {
+		fs.refusals.record(lockAttempt{fuseconn.Thread(in.Pid), want.key}, err)
 	}
 	switch {
 	case errors.Is(err, kvd.ErrLocked):
@@ -169,7 +170,8 @@ func (fs *FS) setLock(ctx context.Context, in *fuse.LkIn, giveUp <-chan time.Tim
 	return fs.status("lock", f.node, err)
 }
 
-func (fs *FS) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time) error {
+func (fs *FS) awaitLock(ctx context.Context, want lock, blocking bool) error {
+	began := time.Now()
 	delay := backoff.Backoff{Min: 2 * time.Millisecond, Max: maxLockPoll, Jitter: rand.Float64}
 	for {
 		released := fs.locks.changed.Changed()
@@ -178,6 +180,10 @@ func (fs *FS) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time)
 		cancel()
 		if !errors.Is(err, kvd.ErrLocked) {
 			return err
+		}
+		var giveUp <-chan time.Time
+		if !blocking {
+			giveUp = time.After(patienceFor(err) - time.Since(began))
 		}
 		select {
 		case <-released:
@@ -188,6 +194,15 @@ func (fs *FS) awaitLock(ctx context.Context, want lock, giveUp <-chan time.Time)
 			return ctx.Err()
 		}
 	}
+}
+
+// patienceFor returns how long a non-blocking request keeps asking for a lock that was refused with err. Without a
+// cluster, a lease outlasts its lock, and a program must not be refused a lock that nobody holds.
+func patienceFor(err error) time.Duration {
+	if leased, ok := errors.AsType[*core.LeasedError](err); ok {
+		return leased.Patience
+	}
+	return releaseGrace
 }
 
 // unlock releases the locks of l's owner in l's range. The locks are released even if unlock
@@ -280,6 +295,20 @@ func (f *file) refresh() error {
 	if err := f.commitAppends(); err != nil {
 		return err
 	}
+	// Without a cluster, a request is slow, so it is saved while the mount has kept its lease since the last one.
+	handovers := f.tree.client.LockState().Handovers
+	if f.tree.direct && f.refreshedAt == handovers {
+		return nil
+	}
+	if err := f.refreshLocked(); err != nil {
+		return err
+	}
+	f.refreshedAt = handovers
+	return nil
+}
+
+// refreshLocked does the work of refresh. The caller must hold f.versionMu and must not hold f.mu.
+func (f *file) refreshLocked() error {
 	n := f.inodes.copyOf(f.node)
 	if n.unlinked {
 		return nil

@@ -28,12 +28,13 @@ func (fs *FS) Symlink(
 	if strings.HasSuffix(name, symlinkSuffix) {
 		return fs.status("make a link", l.parent, errSymlinkName)
 	}
-	written, err := fs.tree.writeSymlink(key, target)
+	written, err := fs.tree.writeNew(key, target)
 	if err != nil {
 		return fs.status("make a link", l.parent, err)
 	}
+	written.isSymlink = true
 	fs.removeMarker(l.parent)
-	fs.fillEntry(out, fs.inodes.createSymlink(l, written))
+	fs.fillEntry(out, fs.inodes.createStored(l, written))
 	return fuse.OK
 }
 

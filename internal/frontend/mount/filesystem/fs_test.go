@@ -217,6 +217,15 @@ func TestAdmit(t *testing.T) {
 	require.ErrorIs(t, m.admit(forgotten, false), syscall.ESTALE)
 }
 
+func TestDirectoriesFollowTheFileMode(t *testing.T) {
+	s := replicated(t)
+	for fileMode, want := range map[uint32]uint32{0: 0o755, 0o755: 0o755, 0o640: 0o750, 0o600: 0o700} {
+		got, err := s.mount(func(cfg *Config) { cfg.FileMode = fileMode }).stat(".")
+		require.NoError(t, err)
+		require.Equal(t, syscall.S_IFDIR|want, got.Mode)
+	}
+}
+
 func TestAnyOwnerIgnoresRoot(t *testing.T) {
 	m := replicated(t).mount(func(cfg *Config) { cfg.AnyOwner = true })
 	job := fuse.Owner{Uid: 1000, Gid: 100}

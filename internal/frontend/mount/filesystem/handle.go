@@ -46,7 +46,7 @@ import (
 // output earlier. It looks at each change of the file and at each close by the opener.
 //
 // A file is also committed by fsync, by renaming it or a directory above it, and by releasing an
-// exclusive lock on it in a cluster.
+// exclusive lock on it.
 //
 // For example, a trainer overwrites model.pt, and halfway through starts a helper process that
 // inherits the descriptor and exits. The helper's FLUSH is ignored in step 2. The trainer is then
@@ -83,6 +83,7 @@ var errUnknownOpener = errors.New("the mount cannot inspect the process, so it c
 // file. It is safe for concurrent use.
 type handle struct {
 	file      *file
+	readable  bool
 	writable  bool
 	appending bool
 	log       bool             // the handle appends to the file, and the appends are committed periodically
@@ -110,6 +111,7 @@ func canOverwrite(flags uint32) bool {
 func newHandle(f *file, flags uint32, caller fuseconn.Thread) *handle {
 	h := &handle{
 		file:      f,
+		readable:  canRead(flags),
 		writable:  wantsWrite(flags),
 		appending: flags&syscall.O_APPEND != 0,
 		log:       f.isLog(flags),

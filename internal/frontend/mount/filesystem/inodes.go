@@ -33,6 +33,7 @@ type inode struct {
 	dentry
 	attr
 	lookups   uint64 // the number of references that the kernel holds
+	readers   uint32 // the number of handles that can read the file; counted only on a writable mount
 	changed   seqNum // when the file, or the directory's entries, last changed through this mount
 	unlinked  bool   // the file was removed, but may still be open
 	hasMarker bool   // this mount wrote a key that keeps this empty directory in existence
@@ -196,9 +197,9 @@ func (t *inodeTable) create(l dentry, isDir bool) *inode {
 	return n
 }
 
-// createSymlink adds an inode for a symbolic link that was just stored in the cluster with the
+// createStored adds an inode for a file or symbolic link that was just stored in the cluster with the
 // attributes a, and counts one reference for the kernel.
-func (t *inodeTable) createSymlink(l dentry, a attr) *inode {
+func (t *inodeTable) createStored(l dentry, a attr) *inode {
 	n := t.create(l, false)
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -402,6 +403,15 @@ func (t *inodeTable) markDiscarded(n *inode) {
 	n.tag = 0
 	delete(t.dirty, n)
 	t.detachLocked(n)
+	t.saveLocked(n)
+}
+
+// addReaders changes the count of the handles that can read n. The count never falls below zero, although a build
+// that did not count handles may have served the mount before.
+func (t *inodeTable) addReaders(n *inode, delta int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n.readers = uint32(max(0, int(n.readers)+delta))
 	t.saveLocked(n)
 }
 

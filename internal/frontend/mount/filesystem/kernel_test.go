@@ -108,6 +108,7 @@ func (m *mount) crash() {
 	m.fs.inodes.mu.Lock()
 	m.fs.inodes.records = nil
 	m.fs.inodes.mu.Unlock()
+	m.state.Resumed = true
 	m.serve()
 }
 
@@ -409,7 +410,7 @@ func (d *descriptor) flush() error {
 }
 
 func (d *descriptor) release() {
-	d.m.fs.Release(nil, &fuse.ReleaseIn{InHeader: d.header(), Fh: d.handle})
+	d.m.fs.Release(nil, &fuse.ReleaseIn{InHeader: d.header(), Fh: d.handle, Flags: d.flags})
 }
 
 func (d *descriptor) close() error {
@@ -510,6 +511,7 @@ func (m *mount) requireNothingOpen() {
 		require.True(m.t, f.isRecent && f.refs == 1, "%s has %d references", f.node.name, f.refs)
 	}
 	require.Zero(m.t, m.fs.spool.used.Load(), "bytes in the spool")
+	require.Zero(m.t, m.fs.copies.used.Load(), "bytes in the copies of removed files")
 }
 
 // invalidated is what an FS has told the kernel to drop.

@@ -1,6 +1,7 @@
 package filesystem
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -40,6 +41,33 @@ func (fs *FS) CheckRead(ctx context.Context) (empty bool, err error) {
 		empty = false
 	}
 	return empty && skipped.Count == 0, nil
+}
+
+// HiddenNames describes the names under prefix that the origin had when c's revision was listed, but that a mount
+// would not show. It counts names that are too long for a file system only if readAll is set, because finding those
+// takes the whole listing.
+func HiddenNames(ctx context.Context, c *core.Client, prefix string, readAll bool) (kvd.Skipped, error) {
+	listing, err := c.Listing(ctx, []byte(prefix))
+	if err != nil {
+		return kvd.Skipped{}, err
+	}
+	hidden, err := listing.Skipped(ctx)
+	if err != nil || !readAll {
+		return hidden, err
+	}
+	for item, err := range c.List(ctx, []byte(prefix), core.KeysOnly()) {
+		if err != nil {
+			return kvd.Skipped{}, err
+		}
+		for name := range bytes.SplitSeq(item.Key[len(prefix):], []byte("/")) {
+			if len(name) > maxName {
+				hidden.Count++
+				hidden.Example = fmt.Sprintf("%q: a file name can have at most %d bytes", item.Key, maxName)
+				break
+			}
+		}
+	}
+	return hidden, nil
 }
 
 // CheckSpool returns an error unless files can be created in the spool directory.
@@ -125,13 +153,16 @@ func (fs *FS) SaveDigests() {
 }
 
 // BusyKeys returns the sorted keys of the files whose users would get errors if the mount restarted
-// now: files that are locked or open for writing. A file that is open only for appending survives a
-// restart, and is omitted unless it has been removed.
+// now: files that are locked, open for writing, or open although they were removed. A file that
+// is open only for appending survives a restart, and is omitted unless it has been removed.
 func (fs *FS) BusyKeys() (keys []string) {
 	for _, h := range fs.handles.all() {
 		if h.writable && (!h.log || fs.inodes.copyOf(h.file.node).unlinked) {
 			keys = append(keys, fs.inodes.key(h.file.node))
 		}
+	}
+	for n := range fs.removed.Range {
+		keys = append(keys, fs.inodes.key(n.(*inode)))
 	}
 	for _, l := range fs.locks.all() {
 		keys = append(keys, l.key)

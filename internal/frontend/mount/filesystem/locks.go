@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"strings"
 	"sync"
@@ -25,11 +24,12 @@ import (
 //
 // Locks have two levels. The lockTable resolves conflicts among this host's programs, including
 // byte ranges. In the cluster, the mount's client locks the whole key, in the strongest mode that
-// any local program holds. The client keeps its locks under a lease; see core.Client.SetLock. A
-// mount without a cluster has only the first level. A read-only mount leaves locks to the
-// kernel, and so does any mount for directories, whose locks FUSE does not forward.
+// any local program holds. The client keeps its locks under a lease; see core.Client.SetLock.
+// Without a cluster, the client keeps its leases in the bucket, which then takes the cluster's part
+// in all that follows. A mount with Config.LocalLocks has only the first level. A read-only mount
+// leaves locks to the kernel, and so does any mount for directories, whose locks FUSE does not forward.
 //
-// On a mount of a cluster, a lock goes through these steps:
+// A lock goes through these steps:
 //
 //  1. The table checks for a conflicting local lock, and then asks the cluster for the key's lock.
 //     After a conflict, the request polls until it succeeds or gives up. Waiters have no order, and
@@ -135,22 +135,12 @@ type lockService interface {
 	ConflictingLock(ctx context.Context, key []byte, mode core.LockMode) (core.LockMode, error)
 }
 
-// localLockService grants every lock. A mount without a cluster uses it, because such a mount has
-// no way to exclude other mounts. Programs cannot tell, so the first lock logs a warning.
-type localLockService struct {
-	logger *slog.Logger
-	warn   sync.Once
-}
+// localLockService grants every lock, for a mount with Config.LocalLocks.
+type localLockService struct{}
 
-func (s *localLockService) SetLock(_ context.Context, key []byte, _ core.LockMode) error {
-	s.warn.Do(func() {
-		s.logger.Warn("without a cluster, file locks exclude only the programs that use this mount; "+
-			"if other mounts write the same files, set KVD_ENDPOINTS for all of them", "key", string(key))
-	})
-	return nil
-}
+func (localLockService) SetLock(context.Context, []byte, core.LockMode) error { return nil }
 
-func (*localLockService) ConflictingLock(context.Context, []byte, core.LockMode) (core.LockMode, error) {
+func (localLockService) ConflictingLock(context.Context, []byte, core.LockMode) (core.LockMode, error) {
 	return core.Unlocked, nil
 }
 

@@ -92,12 +92,15 @@ func TestFlockConflicts(t *testing.T) {
 	})
 }
 
-func TestDirectLocksCoverOnlyTheirMount(t *testing.T) {
+func TestDirectLocksCoverOtherMountsUnlessLocal(t *testing.T) {
 	s := startBucket(t).direct()
-	m := s.mount()
-	require.NoError(t, m.openLockFile("f").lockRange(fuse.FileLock{Typ: writeLock, End: lastByte}))
-	m.openLockFile("f").requireLocks("w")
-	s.mount().openLockFile("f").requireLocks("-")
+	for otherHost, localLocks := range map[string]bool{"w": false, "-": true} {
+		name := "f" + otherHost
+		m := s.mount(func(cfg *Config) { cfg.LocalLocks = localLocks })
+		require.NoError(t, m.openLockFile(name).lockRange(fuse.FileLock{Typ: writeLock, End: lastByte}))
+		m.openLockFile(name).requireLocks("w")
+		s.mount().openLockFile(name).requireLocks(otherHost)
+	}
 }
 
 func TestRangeLocksCoverTheFileBetweenHosts(t *testing.T) {

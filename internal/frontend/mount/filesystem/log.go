@@ -247,7 +247,7 @@ func (f *file) commitAppendsLocked(unixMS int64) error {
 		if err == nil {
 			break
 		}
-		if !errors.Is(err, kvd.ErrConflict) {
+		if !errors.Is(err, kvd.ErrConflict) && !errors.Is(err, core.ErrOvertaken) {
 			return f.discardLocked(err)
 		}
 		time.Sleep(delay.Next())

@@ -13,11 +13,12 @@ import (
 )
 
 const (
-	// LossIoctl is the command _IOR('k', 1, char[LossReportSize]). It fills its argument with the error
+	// LossIoctl is the command _IOR('k', 1, char[ReportSize]). It fills its argument with the error
 	// of [FS.CheckLoss] as a C string, which is empty if there is none. Another process could not find
 	// that out by itself, because it lacks the mount's credentials and timeline.
-	LossIoctl      = 2<<30 | LossReportSize<<16 | 'k'<<8 | 1
-	LossReportSize = 8 << 10
+	LossIoctl = 2<<30 | ReportSize<<16 | 'k'<<8 | 1
+	// ReportSize is the size in bytes of the argument of the mount's commands.
+	ReportSize = 8 << 10
 
 	// lossCheckTimeout outlasts an election, but does not let an outage hold up an unmount.
 	lossCheckTimeout = 5 * time.Second
@@ -50,15 +51,24 @@ func (fs *FS) CheckLoss() error {
 	return backlog.Loss
 }
 
-// Ioctl serves [LossIoctl]. It rejects all other commands, with the error that programs expect of a
-// file that is not a terminal.
+// Ioctl serves [LossIoctl] and [UploadsIoctl]. It rejects all other commands, with the error that programs
+// expect of a file that is not a terminal.
 func (fs *FS) Ioctl(_ <-chan struct{}, in *fuse.IoctlIn, _ []byte, _ *fuse.IoctlOut, report []byte) fuse.Status {
-	if in.Cmd != LossIoctl || len(report) != LossReportSize {
+	if len(report) != ReportSize {
 		return fuse.Status(syscall.ENOTTY)
 	}
 	clear(report)
-	if err := fs.CheckLoss(); err != nil {
-		copy(report[:len(report)-1], err.Error())
+	text := report[:len(report)-1]
+	switch n := fs.inodes.get(in.NodeId); {
+	case in.Cmd == LossIoctl:
+		if err := fs.CheckLoss(); err != nil {
+			copy(text, err.Error())
+		}
+	case in.Cmd == UploadsIoctl && fs.inodes.copyOf(n).isDir:
+		fs.dirs.addMissing(in.Fh, func() *dirHandle { return &dirHandle{node: n} }) // the mount may have restarted
+		copy(text, fs.reportUploads(fs.dirs.get(in.Fh)))
+	default:
+		return fuse.Status(syscall.ENOTTY)
 	}
 	return fuse.OK
 }

@@ -29,6 +29,7 @@ type record struct {
 	digest                       digest
 	flags                        recordFlags
 	nameLen                      uint16
+	readers                      uint32 // valid only with recordReaders; earlier builds have padding here
 }
 
 type recordFlags uint16
@@ -42,6 +43,7 @@ const (
 	recordHasMarker
 	recordDirty
 	recordStaleHandles
+	recordReaders
 )
 
 func (r *record) attr() attr {
@@ -195,6 +197,7 @@ func (t *inodeTable) saveLocked(n *inode) {
 		size:    n.size,
 		modTime: n.modTime,
 		digest:  n.digest,
+		readers: n.readers,
 	}
 	set := func(flag recordFlags, on bool) {
 		if on {
@@ -209,6 +212,7 @@ func (t *inodeTable) saveLocked(n *inode) {
 	set(recordHasMarker, n.hasMarker)
 	set(recordDirty, t.dirty[n])
 	set(recordStaleHandles, n.hasStaleHandles())
+	set(recordReaders, n.readers > 0)
 	old := n.saved
 	n.saved = t.records.add(n.id, r, n.name)
 	t.records.remove(old)
@@ -242,6 +246,9 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 			unlinked:  c.flags&recordUnlinked != 0,
 			hasMarker: c.flags&recordHasMarker != 0,
 			saved:     ref,
+		}
+		if c.flags&recordReaders != 0 {
+			t.byID[id].readers = c.readers
 		}
 		if c.flags&recordStaleHandles != 0 {
 			t.byID[id].firstHandle = baseID // the record does not say which handles were stale

@@ -79,6 +79,8 @@ type State struct {
 	BaseID uint64
 	// RootNumber is the inode number of the root directory, from which all others are derived.
 	RootNumber uint64
+	// Resumed means that another process has served the mount before.
+	Resumed bool
 }
 
 // Restore loads the inodes that earlier serving processes saved in state, whose IDs the kernel is
@@ -92,6 +94,7 @@ func (fs *FS) Restore(state State) error {
 	fs.handles.last = state.BaseID
 	fs.dirs.last = state.BaseID
 	fs.baseID = state.BaseID
+	fs.resumed = state.Resumed
 	fs.inodes.get(rootID).number = state.RootNumber
 	fs.locks.handles = newLockedHandleTable(state.LockedHandles)
 	if fs.locks.handles.anyLost() {

@@ -7,6 +7,8 @@ import (
 	"sort"
 	"sync/atomic"
 	"syscall"
+
+	"golang.org/x/sys/unix"
 )
 
 // spanOverhead is an allowance in bytes for partly used disk blocks. Each contiguous range of
@@ -28,6 +30,19 @@ func (a *spoolArea) charge(n int64) error {
 	if a.used.Add(n) > a.limit && n > 0 {
 		a.used.Add(-n)
 		return fmt.Errorf("%w: the spool area is limited to %d bytes; raise --spool-size", syscall.ENOSPC, a.limit)
+	}
+	return nil
+}
+
+// checkFreeSpace returns ENOSPC if the directory's volume has less than n bytes free.
+func (a *spoolArea) checkFreeSpace(n int64) error {
+	var volume unix.Statfs_t
+	if err := unix.Statfs(a.dir, &volume); err != nil {
+		return fmt.Errorf("check the free space in --spool-dir %s: %w", a.dir, err)
+	}
+	if free := volume.Bavail * uint64(volume.Bsize); free < uint64(n) {
+		return fmt.Errorf("%w: %d bytes are needed, but %s has %d free; free some space, or choose another --spool-dir",
+			syscall.ENOSPC, n, a.dir, free)
 	}
 	return nil
 }

@@ -141,6 +141,20 @@ func (t tree) context() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), t.timeout)
 }
 
+// listContext is like context for a listing. An origin that does not list in order must be scanned to the end
+// before the first key is known, so the timeout then limits only the time without progress.
+func (t tree) listContext() (context.Context, context.CancelFunc) {
+	if !t.client.IsUnsorted() {
+		return t.context()
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	timer := time.AfterFunc(t.timeout, cancel)
+	return core.WithScanProgress(ctx, func() { timer.Reset(t.timeout) }), func() {
+		timer.Stop()
+		cancel()
+	}
+}
+
 // ifAbsent returns the option of a write that must not replace a file. Logs, temporary files and mv
 // all need it, and must also work in a bucket that rejects conditions. A direct client then only looks
 // before it writes, and logs a warning. It also repeats a lost request, which core.IfAbsent forbids.
@@ -195,7 +209,8 @@ func (t tree) lookup(path string) (attr, error) {
 // lookupByListing is like lookup, but lists the keys that start with path.
 func (t tree) lookupByListing(path string) (attr, error) {
 	name := path[strings.LastIndexByte(path, '/')+1:]
-	if _, isAlias := cutAlias(name); isAlias || t.client.CheckKey([]byte(path)) != nil {
+	// An origin that does not list in order may have to scan the whole parent for such a listing.
+	if _, isAlias := cutAlias(name); isAlias || t.client.CheckKey([]byte(path)) != nil || t.client.IsUnsorted() {
 		return t.lookup(path)
 	}
 	items, err := t.list(path, "", pageSize)
@@ -300,10 +315,13 @@ func (t tree) listKeys(dir string, opts ...core.ListOption) ([]kvd.Item, error) 
 	if len(dir) > kvd.MaxKeySize {
 		return nil, nil
 	}
-	ctx, cancel := t.context()
+	ctx, cancel := t.listContext()
 	defer cancel()
 	var items []kvd.Item
 	for item, err := range t.client.List(ctx, []byte(dir), append(opts, core.KeysOnly())...) {
+		if errors.Is(err, context.Canceled) && ctx.Err() != nil {
+			return nil, t.timeoutError()
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -318,6 +336,26 @@ func (t tree) holdsOnly(dir, key string) (bool, error) {
 	items, err := t.list(dir, "", 2, core.CountSkipped(&skipped))
 	hasOthers := len(items) > 1 || (len(items) == 1 && string(items[0].Key) != key)
 	return !hasOthers && skipped.Count == 0, err
+}
+
+// isEmpty reports whether dir has no entries. A subdirectory that has only the hidden lease of a lock does not
+// count: it has been removed, but the bucket lists it until the lease ends.
+func (t tree) isEmpty(dir string) (bool, error) {
+	empty, err := t.holdsOnly(dir, dir)
+	if empty || err != nil || !t.direct {
+		return empty, err
+	}
+	var skipped kvd.Skipped
+	items, err := t.listKeys(dir, core.Limit(2), core.CountSkipped(&skipped))
+	hasOthers := slices.ContainsFunc(items, func(item kvd.Item) bool { return string(item.Key) != dir })
+	return !hasOthers && skipped.Count == 0, err
+}
+
+// clearLeases is called after dir was removed or renamed, so that the leases of earlier locks do not keep it listed.
+func (t tree) clearLeases(dir string) {
+	ctx, cancel := t.context()
+	defer cancel()
+	t.client.ClearLeases(ctx, []byte(dir))
 }
 
 // writeMarker writes the empty key that represents the directory dir while it has no entries. It
@@ -348,8 +386,8 @@ func (t tree) reserve(key string) (*core.Reservation, error) {
 	return t.client.Reserve(ctx, []byte(key))
 }
 
-// writeSymlink stores a symbolic link under key. It returns kvd.ErrConflict if the key exists.
-func (t tree) writeSymlink(key, target string) (attr, error) {
+// writeNew stores a small value under key, and describes it as a file. It returns kvd.ErrConflict if the key exists.
+func (t tree) writeNew(key, value string) (attr, error) {
 	w, err := t.create(key, false, core.IfUnchanged(0))
 	if err != nil {
 		return attr{}, err
@@ -357,11 +395,11 @@ func (t tree) writeSymlink(key, target string) (attr, error) {
 	defer w.Abort()
 	now := time.Now()
 	w.SetModTime(now)
-	_, _ = w.Write([]byte(target)) // Close also returns any error of Write.
+	_, _ = w.Write([]byte(value)) // Close also returns any error of Write.
 	if err := w.Close(); err != nil {
 		return attr{}, err
 	}
-	return attr{isSymlink: true, tag: tagOf(w.Info().ETag), size: int64(len(target)), modTime: now.UnixMilli()}, nil
+	return attr{tag: tagOf(w.Info().ETag), size: int64(len(value)), modTime: now.UnixMilli()}, nil
 }
 
 // readSymlink returns the current target of the symbolic link that is stored under key.
@@ -499,7 +537,9 @@ func (t tree) removeItem(item kvd.Item) error {
 type cursor struct {
 	tree  tree
 	dir   string
-	after string // the last key that was listed
+	after string    // the last key that was listed
+	began time.Time // when the first page was requested
+	scan  *core.KeptScan
 	done  bool
 	// files holds the keys of the files already listed whose names a later entry could still
 	// collide with. For example, the file "a" collides with the directory "a/" and with the link
@@ -512,7 +552,12 @@ type cursor struct {
 // describes the names that the origin cannot serve, and the keys that are not valid file names.
 // After an error, the cursor is unchanged and next can be called again.
 func (c *cursor) next() (entries []entry, skipped kvd.Skipped, err error) {
-	items, err := c.tree.list(c.dir, c.after, pageSize, core.CountSkipped(&skipped))
+	if c.after == "" {
+		c.began = time.Now()
+		c.scan = &core.KeptScan{}
+	}
+	items, err := c.tree.list(c.dir, c.after, pageSize,
+		core.CountSkipped(&skipped), core.Continues(c.began), core.KeepScan(c.scan))
 	if err != nil {
 		return nil, skipped, err
 	}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
@@ -150,8 +151,8 @@ func (a *Authenticator) Recheck(ctx context.Context) (Principal, error) {
 }
 
 // RecheckDenial returns the error to send for a request of p that has ended with err. That is err,
-// unless it denies a service account whose grants prove to have changed, which should retry. The
-// grants of other tokens never change.
+// unless it denies a service account whose grants prove to have changed, which should retry. Other
+// tokens never gain a grant.
 func (a *Authenticator) RecheckDenial(ctx context.Context, p Principal, err error) error {
 	if err == nil || p.Token == nil || !p.Token.IsAccount() || rpcerr.ReasonOf(err) != kvdv1.ErrorDetail_REASON_DENIED {
 		return err
@@ -163,6 +164,16 @@ func (a *Authenticator) RecheckDenial(ctx context.Context, p Principal, err erro
 		return errGrantsChanged
 	}
 	return err
+}
+
+// RecheckRevocation returns the error to send for a stream of p that Watch has ended. If p's token has only lost
+// a grant, the stream may not have needed that one, so the caller should retry. ctx is that of the stream itself.
+func (a *Authenticator) RecheckRevocation(ctx context.Context, p Principal) error {
+	if current, err := a.Recheck(ctx); err != nil || current.Token == p.Token {
+		return meta.ErrTokenRevoked
+	}
+	// REASON_NOT_READY would tell the client that its unanswered writes have had no effect.
+	return status.Error(codes.Unavailable, "the token has lost a grant; repeat the request")
 }
 
 // WithLatestGrants returns p with the grants that its service account has now. A stream that
@@ -342,12 +353,9 @@ func (a *Authenticator) Watch(ctx context.Context, p Principal) (_ context.Conte
 
 // WarnIfExposed logs a warning if the settings are unsafe for a node that listens on addr.
 func (a *Authenticator) WarnIfExposed(log *slog.Logger, addr net.Addr) {
-	switch tcp, ok := addr.(*net.TCPAddr); {
-	case !ok || tcp.IP.IsLoopback():
-	case a.Config.Mode != ModeTokens:
-		log.Warn("authentication is disabled: anyone who can reach this node can read and write all data; "+
-			"set --auth=tokens unless the network is trusted", "listen", addr.String())
-	case a.Credentials.TLS == nil && a.Config.AllowPlaintext:
+	tcp, ok := addr.(*net.TCPAddr)
+	isExposed := ok && !tcp.IP.IsLoopback()
+	if isExposed && a.Config.Mode == ModeTokens && a.Credentials.TLS == nil && a.Config.AllowPlaintext {
 		log.Warn("tokens are accepted in plaintext and can be intercepted; enable TLS", "listen", addr.String())
 	}
 }

@@ -59,9 +59,9 @@ func TestWarnIfExposed(t *testing.T) {
 	for ip, exposed := range map[string]bool{"127.0.0.1": false, "::1": false, "0.0.0.0": true, "10.0.0.5": true} {
 		for _, mode := range []Mode{ModeOff, ModeTokens} {
 			var log bytes.Buffer
-			a := &Authenticator{Config: Config{Mode: mode}}
+			a := &Authenticator{Config: Config{Mode: mode, AllowPlaintext: true}}
 			a.WarnIfExposed(slog.New(slog.NewTextHandler(&log, nil)), &net.TCPAddr{IP: net.ParseIP(ip)})
-			require.Equal(t, exposed && mode == ModeOff, log.Len() > 0, "%s %s", ip, mode)
+			require.Equal(t, exposed && mode == ModeTokens, log.Len() > 0, "%s %s", ip, mode)
 		}
 	}
 }

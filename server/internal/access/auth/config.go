@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/base/pki"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 )
@@ -73,7 +74,7 @@ func (a Config) Validate(tlsCfg TLSConfig, nodes int) error {
 }
 
 // ReadSecret reads a file that must not be accessible to other users; see pki.Exposed.
-func ReadSecret(file string) ([]byte, error) {
+func ReadSecret(file string, read func(string) ([]byte, error)) ([]byte, error) {
 	info, err := os.Stat(file)
 	if err != nil {
 		return nil, err
@@ -82,7 +83,7 @@ func ReadSecret(file string) ([]byte, error) {
 		return nil, fmt.Errorf("%s is accessible to other users (mode %04o); run chmod 600 %s and replace the secret",
 			file, info.Mode().Perm(), file)
 	}
-	b, err := os.ReadFile(file)
+	b, err := read(file)
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +95,7 @@ func (a Config) loadRootToken() (*meta.Token, error) {
 	if a.RootTokenFile == "" {
 		return nil, nil
 	}
-	b, err := ReadSecret(a.RootTokenFile)
+	b, err := ReadSecret(a.RootTokenFile, parse.ReadText)
 	if err != nil {
 		return nil, err
 	}
@@ -119,7 +120,7 @@ func (a Config) loadPeerProof() (string, error) {
 	if a.PeerSecretFile == "" {
 		return "", nil
 	}
-	b, err := ReadSecret(a.PeerSecretFile)
+	b, err := ReadSecret(a.PeerSecretFile, parse.ReadFile) // it may be binary
 	if err != nil {
 		return "", err
 	}

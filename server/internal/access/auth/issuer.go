@@ -12,7 +12,6 @@ import (
 	"io/fs"
 	"log/slog"
 	"net/http"
-	"os"
 	"path/filepath"
 	"reflect"
 	"strings"
@@ -25,6 +24,7 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
@@ -234,7 +234,7 @@ func (i *Issuer) get(ctx context.Context, path string, document any) error {
 
 // credential returns the contents of a file in CredentialsDir, or "" if there is none.
 func (i *Issuer) credential(name string) (string, error) {
-	text, err := os.ReadFile(filepath.Join(i.cfg.CredentialsDir, name))
+	text, err := parse.ReadText(filepath.Join(i.cfg.CredentialsDir, name))
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", nil
 	}

@@ -83,7 +83,7 @@ type tlsMaterial struct {
 func (c TLSConfig) load(host string) (*tlsMaterial, error) {
 	m := &tlsMaterial{}
 	var err error
-	if m.cert, err = tls.LoadX509KeyPair(c.CertFile, c.KeyFile); err != nil {
+	if m.cert, err = pki.LoadKeyPair(c.CertFile, c.KeyFile); err != nil {
 		return nil, fmt.Errorf("load certificate %s with key %s: %w", c.CertFile, c.KeyFile, err)
 	}
 	m.leaf = m.cert.Leaf
@@ -91,14 +91,7 @@ func (c TLSConfig) load(host string) (*tlsMaterial, error) {
 		if pool == nil {
 			pool = x509.NewCertPool()
 		}
-		pem, err := os.ReadFile(file)
-		if err != nil {
-			return nil, err
-		}
-		if !pool.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("CA file %s contains no PEM certificate", file)
-		}
-		return pool, nil
+		return pool, pki.AddCAs(pool, file)
 	}
 	for _, ca := range []struct {
 		file string

@@ -16,8 +16,10 @@ import (
 )
 
 // Clients share a listing in segments, each of which continues after the last key of the previous
-// one. Segments grow, because many clients want only the start, and because each costs a scan of
-// the whole prefix if the origin does not list in order.
+// one. Segments grow, because many clients want only the start.
+//
+// An origin that does not list in order would have to scan the whole prefix for each segment. Clients
+// therefore share the sorted result of one scan instead.
 const (
 	minSegmentItems = 1000
 	maxSegmentItems = 32_000
@@ -45,7 +47,7 @@ func (s *Service) Origin(ns *kvdv1.NamespaceInfo) (Origin, error) {
 	if err != nil {
 		return nil, err
 	}
-	return st.origin, nil
+	return revalidatingOrigin{st}, nil
 }
 
 // Browse implements kvdv1.CacheServer.
@@ -57,7 +59,17 @@ func (s *Service) Browse(req *kvdv1.BrowseRequest, stream kvdv1.Cache_BrowseServ
 		return err
 	}
 	shared := &sharedStream{Cache_BrowseServer: stream}
-	WithHeartbeats(shared, nil, func() { err = st.browse(ctx, req, want, shared.Send) })
+	// The call may be waiting for a scan that another call has started, so all of the origin's pages count.
+	raw := st.origin.raw.For(ctx)
+	scannedBefore := raw.ScannedPages()
+	heartbeat := func() *kvdv1.BrowseResponse {
+		return &kvdv1.BrowseResponse{ScannedPages: raw.ScannedPages() - scannedBefore}
+	}
+	send := func(resp *kvdv1.BrowseResponse) error {
+		resp.Unsorted = raw.IsUnsorted()
+		return shared.Send(resp)
+	}
+	WithHeartbeats(shared, heartbeat, func() { err = st.browse(ctx, req, want, send) })
 	return ToStatus(err)
 }
 
@@ -90,12 +102,9 @@ func (st *store) browse(
 		after:     string(req.GetStartAfter()),
 		size:      min(minSegmentItems, left),
 	}
+	var m metadata
 	for {
-		m, err := view.get(ctx, next.query(), func(ctx context.Context) (metadata, error) {
-			listing, err := next.list(ctx, st.origin)
-			return metadata{listing: listing}, err
-		})
-		if err != nil {
+		if m, err = next.get(ctx, view, st, m); err != nil {
 			return err
 		}
 		items := m.listing.GetItems()
@@ -105,7 +114,10 @@ func (st *store) browse(
 			return err
 		}
 		next.after = string(items[len(items)-1].GetKey())
-		next.size = min(segmentGrowth*next.size, maxSegmentItems, left)
+		if m.sorted == nil { // a larger part of a shared scan would only take more memory
+			next.size *= segmentGrowth
+		}
+		next.size = min(next.size, maxSegmentItems, left)
 	}
 }
 
@@ -137,22 +149,63 @@ func (s segment) query() string {
 	return fmt.Sprintf("list %q %q %q %d", s.prefix, s.delimiter, s.after, s.size)
 }
 
-func (s segment) list(ctx context.Context, store *meteredOrigin) (*kvdv1.BrowseResponse, error) {
+// get returns the metadata that has the segment as its listing. previous is the result for the
+// preceding segment of the same call, or zero.
+func (s segment) get(ctx context.Context, view originView, st *store, previous metadata) (metadata, error) {
+	store := st.origin
+	if !store.raw.For(ctx).IsUnsorted() {
+		return view.get(ctx, s.query(), func(ctx context.Context) (metadata, error) {
+			listing, err := s.list(ctx, st)
+			return metadata{listing: listing}, err
+		})
+	}
+	m := previous // the cache may have dropped the scan in the meantime
+	var err error
+	if m.sorted == nil {
+		if m, err = s.sort(ctx, view, store); err != nil {
+			return metadata{}, err
+		}
+	}
+	m.listing, err = s.collect(store.raw.For(ctx).ListSorted(ctx, m.sorted, s.after))
+	return m, store.recordFailure(ctx, err)
+}
+
+// sort returns the metadata that has the whole listing, of which the segment is a part.
+func (s segment) sort(ctx context.Context, view originView, store *meteredOrigin) (metadata, error) {
+	shallow := s.delimiter == "/"
+	return view.get(ctx, fmt.Sprintf("sort %q %t", s.prefix, shallow), func(ctx context.Context) (metadata, error) {
+		release, err := store.reserve(ctx, s.prefix, s.size*itemBytes)
+		if err != nil {
+			return metadata{}, err
+		}
+		defer release()
+		defer store.counts.pending.begin(store.counts.name)()
+		sorted, err := store.raw.For(ctx).Sort(ctx, s.prefix, shallow)
+		return metadata{sorted: sorted}, store.recordFailure(ctx, err)
+	})
+}
+
+func (s segment) list(ctx context.Context, st *store) (*kvdv1.BrowseResponse, error) {
 	// A listing may wait a long time for the origin. Charge its buffers to that origin's own
 	// memory limit instead of the node-wide one, so that a slow origin cannot use up the memory
 	// that unrelated requests need.
-	release, err := store.reserve(ctx, s.prefix, s.size*itemBytes)
+	release, err := st.origin.reserve(ctx, s.prefix, s.size*itemBytes)
 	if err != nil {
 		return nil, err
 	}
 	defer release()
-	list := store.list
+	list := st.origin.list
 	if s.delimiter == "/" {
-		list = store.listDir
+		list = st.origin.listDir
 	}
+	return s.collect(st.revalidateListing(ctx, list(ctx, s.prefix, s.after)))
+}
+
+// collect returns the segment's items, given the objects that follow its key.
+func (s segment) collect(objects iter.Seq2[origin.Object, error]) (*kvdv1.BrowseResponse, error) {
 	resp := &kvdv1.BrowseResponse{}
 	last := s.after
-	for o, err := range list(ctx, s.prefix, s.after) {
+	for o, err := range objects {
 		if err != nil {
 			return nil, err
 		}

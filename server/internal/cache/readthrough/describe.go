@@ -149,7 +149,11 @@ func DescriptionOf(o origin.Object) layout.Description {
 // request also prefetches the object's first chunk.
 func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Object, error) {
 	if !read {
-		return st.origin.stat(ctx, key)
+		o, err := st.origin.stat(ctx, key)
+		if err == nil {
+			st.revalidateLookup(ctx, o)
+		}
+		return o, err
 	}
 	trace := logutil.StartTrace("memory")
 	defer st.origin.logIfSlow(key, &trace)
@@ -170,6 +174,7 @@ func (st *store) lookUp(ctx context.Context, key string, read bool) (origin.Obje
 		defer first.release()
 		if err == nil {
 			trace.Enter("cache")
+			st.revalidateLookup(ctx, o)
 			st.addPrefetched(ctx, o, first)
 		}
 	}

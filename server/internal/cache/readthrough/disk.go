@@ -1,6 +1,8 @@
 package readthrough
 
 import (
+	"encoding/binary"
+
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
@@ -18,6 +20,8 @@ func (st *store) diskKey(c *chunk) diskcache.Key {
 		Namespace: st.namespace, ID: c.key, Size: c.size,
 		Placement: st.placement(c), Index: c.index,
 	}
+	// Mixing the stamp into the ID hides the chunks that were read under any other.
+	binary.LittleEndian.PutUint32(k.ID[:], binary.LittleEndian.Uint32(k.ID[:])^c.stamp)
 	if c.object.Version == "" {
 		// This is a metadata record, not object data. It gets an index that no chunk has, because
 		// the disk cache would otherwise mistake it for another version of the object's first

@@ -49,6 +49,7 @@
 //   - metadata.go explains how live clients share their lookups and listings of the origin.
 //   - ranges.go explains why some misses get only their range from the origin.
 //   - indexes.go explains how listings are cached like objects.
+//   - revalidate.go explains how a node notices a file that has been replaced without a new version.
 //   - history.go explains how a tagged revision stays readable after the origin has changed.
 //
 // Fetch also serves two kinds of chunks that do not come from an origin, because they need the same
@@ -63,7 +64,7 @@
 //     has no credentials, and uses the store of the origin.Requester that a request names.
 //  2. The node derives a chunk's key from everything that determines the chunk's contents. A key
 //     therefore never names two byte strings, any cached chunk that passes its checksum is correct,
-//     and caches need no coherence protocol.
+//     and caches need no coherence protocol. The exception is the subject of revalidate.go.
 //  3. A chunk is cached only if it is complete, and only under the size and version with which the
 //     origin served it. A request with an invented size or version fails and caches nothing, so one
 //     client cannot corrupt the reads of others.

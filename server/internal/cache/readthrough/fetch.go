@@ -29,6 +29,8 @@ const (
 type chunk struct {
 	key    layout.CacheKey
 	object origin.Object
+	// stamp is what the node had recorded for object when the chunk was requested or read; see revalidate.go.
+	stamp uint32
 	// indexID is set if object stands for the index of a listing; see indexes.go.
 	indexID uint64
 	// blob is set instead of object for a write-back chunk.

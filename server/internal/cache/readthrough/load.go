@@ -131,6 +131,7 @@ func (st *store) loadAsOwner(ctx context.Context, misses []*chunk, d readDestina
 // the origin. It sets each chunk's result and calls done for it, possibly concurrently. Neighboring
 // chunks share one request to the origin, and so do concurrent callers.
 func (st *store) load(ctx context.Context, chunks []*chunk, d destination, done func(*chunk)) {
+	st.recoverStamps(ctx, chunks)
 	partial := make(chan []*chunk, len(chunks))
 	fill := func(ctx context.Context, chunks []*chunk, finish finishFunc) {
 		missing := st.askPreviousOwners(ctx, chunks, finish)
@@ -355,11 +356,11 @@ func (st *store) addPrefetched(ctx context.Context, o origin.Object, buf *buffer
 		return
 	}
 	defer st.caching.Leave()
-	c := &chunk{}
-	wanted := &kvdv1.FetchRequest_Chunk{Key: []byte(o.Key), Version: []byte(o.Version), Size: o.Size}
-	if !st.identify(c, wanted) || c.size != len(buf.data) || st.locate(c) != kvdv1.Tier_TIER_ORIGIN {
+	c := st.firstChunk(o)
+	if c == nil || c.size != len(buf.data) || st.locate(c) != kvdv1.Tier_TIER_ORIGIN {
 		return
 	}
+	st.recordRead(ctx, []*chunk{c}, o)
 	f, started := st.ownerFlights.join(ctx, c.key)
 	if !started {
 		f.leave()

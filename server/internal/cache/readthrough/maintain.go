@@ -25,8 +25,8 @@ func (s *Service) Maintain(req *kvdv1.FetchRequest, stream kvdv1.Cache_MaintainS
 	return stream.Send(resp)
 }
 
-// maintainHere serves a request to locate or warm cached chunks on this node. It performs no
-// authorization.
+// maintainHere serves a request to locate, warm or revalidate cached chunks on this node. It performs
+// no authorization.
 func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*kvdv1.FetchResponse, error) {
 	ns, err := s.cfg.Namespaces.NamespaceByID(ctx, req.GetNamespaceId())
 	if err != nil {
@@ -35,6 +35,10 @@ func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*k
 	st, err := s.store(ns)
 	if err != nil {
 		return nil, err
+	}
+	if req.GetMode() == kvdv1.FetchRequest_MODE_REVALIDATE {
+		st.serveAnnouncement(ctx, req)
+		return &kvdv1.FetchResponse{Done: true}, nil
 	}
 	return s.maintain(ctx, st, req)
 }

@@ -61,7 +61,7 @@ func (f freshness) accepts(m metadata) bool {
 // ageOf returns the age that m had when the caller arrived.
 func (f freshness) ageOf(m metadata) time.Duration { return max(f.arrived.time.Sub(m.sent.time), 0) }
 
-// metadata is the result of one query to the origin. It is immutable. Of the last three fields,
+// metadata is the result of one query to the origin. It is immutable. Of the last four fields,
 // only the one that belongs to the kind of query is set.
 type metadata struct {
 	sent moment
@@ -69,6 +69,7 @@ type metadata struct {
 	snapshot    string
 	description layout.Description
 	listing     *kvdv1.BrowseResponse
+	sorted      *origin.Listing
 }
 
 // An askFunc sends a query to the origin.
@@ -82,7 +83,12 @@ type metadataCache struct {
 }
 
 func newMetadataCache() *metadataCache {
-	cost := func(m metadata) int { return 1 + len(m.listing.GetItems()) }
+	cost := func(m metadata) int {
+		if m.sorted != nil {
+			return 1 + m.sorted.Weight()
+		}
+		return 1 + len(m.listing.GetItems())
+	}
 	return &metadataCache{latest: gencache.New[layout.CacheKey](maxMetadataItems, cost)}
 }
 

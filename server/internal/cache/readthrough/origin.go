@@ -325,6 +325,8 @@ func (s *Service) Close() {
 	for _, st := range s.mu.stores {
 		st.closeOrigin()
 	}
+	s.saveStamps()
+	s.stamps.close()
 }
 
 func (st *store) closeOrigin() {

@@ -235,6 +235,7 @@ func (st *store) keepLocalCopy(c *chunk, b blocks) {
 	if !resident || !st.memory.HasSpareMemory() {
 		st.overflow.add(c.key, b)
 	}
+	st.dropIfOutdated(c)
 }
 
 // admitLocalCopy offers a chunk that is kept only for this host's clients to the arena, and reports

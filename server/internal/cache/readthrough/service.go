@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	lru "github.com/hashicorp/golang-lru/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/sync/semaphore"
@@ -36,6 +37,7 @@ const maxOriginRequests = 128
 const (
 	defaultOriginBytes   = 256 << 20
 	defaultOverflowBytes = 32 << 20
+	defaultStampBytes    = 64 << 20
 )
 
 // Members lists the cluster's nodes. membership.Manager implements it.
@@ -58,6 +60,8 @@ type Config struct {
 	Limiter    *admission.Limiter
 	// ListNamespaces returns the namespaces that this node knows of.
 	ListNamespaces func() []*kvdv1.NamespaceInfo
+	// LivePeers returns the other nodes that are alive.
+	LivePeers func() []uint64
 	// Owned returns a function that reports whether this node is the owner of the chunks with a
 	// placement, among the nodes that are connected to it.
 	Owned func() func(placement layout.KeyHash) bool
@@ -70,6 +74,10 @@ type Config struct {
 	// OverflowBytes limits the chunks that are kept on the heap for this host's clients when the
 	// arena is full.
 	OverflowBytes uint64
+	// StampBytes limits the memory for the stamps of files, which are saved in DataDir.
+	StampBytes uint64
+	FS         vfs.FS
+	DataDir    string
 	// Local means that the node is the local cache, whose user knows of no nodes.
 	Local   bool
 	Logger  *slog.Logger
@@ -87,6 +95,7 @@ type Service struct {
 	overflow     overflowCache
 	recentMisses recentMisses
 	metadata     *metadataCache
+	stamps       *stampTable
 
 	mu struct {
 		sync.Mutex
@@ -107,6 +116,11 @@ func New(cfg Config) *Service {
 		slotQuotas:   &slotQuotas{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}},
 	}
 	s.overflow.limit = int(cmp.Or(cfg.OverflowBytes, defaultOverflowBytes))
+	var err error
+	s.stamps, err = openStampTable(cfg.FS, cfg.DataDir, int(cmp.Or(cfg.StampBytes, defaultStampBytes)/bytesPerStamp))
+	if err != nil {
+		cfg.Logger.Warn("failed to load the stamps of cached files; the files may be read again", "err", err)
+	}
 	s.mu.stores = map[uint32]*store{}
 	s.mu.suspensions = map[uint64]suspension{}
 	registerDiskMetrics(cfg.Metrics, cfg.Disk)
@@ -167,6 +181,7 @@ func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *sto
 		log:               s.cfg.Logger,
 		owned:             s.cfg.Owned,
 		namespaces:        s.cfg.ListNamespaces,
+		peers:             s.cfg.LivePeers,
 		info:              ns,
 		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
 		overflow:          &s.overflow,
@@ -175,6 +190,9 @@ func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *sto
 		prefetches:        semaphore.NewWeighted(int64(max(s.cfg.ReadRequests, minPrefetches))),
 		indexLoads:        semaphore.NewWeighted(maxIndexLoads),
 		catalogs:          s.cfg.Catalogs,
+	}
+	if o != nil {
+		st.stamps = s.stamps
 	}
 	st.tagged, _ = lru.New[string, taggedView](maxTaggedViews) // the sizes are positive
 	st.versionIDs, _ = lru.New[listedVersion, string](maxVersionIDs)
@@ -240,6 +258,7 @@ func (s *Service) admit(ctx context.Context, items, bytes int) (release func(), 
 func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 	s.overflow.expire()
 	s.resumeExpired()
+	s.saveStamps()
 	for _, id := range s.cfg.Disk.NamespaceIDs() {
 		if ns := namespaces.ByID(id); ns != nil {
 			s.applyQuota(ns)
@@ -251,6 +270,13 @@ func (s *Service) Reconcile(namespaces *meta.Namespaces) {
 		// This call may have to grow the arena, which is slow. It therefore runs without s.mu,
 		// which every request needs.
 		st.cacheExpiredPrefetches()
+	}
+}
+
+func (s *Service) saveStamps() {
+	if err := s.stamps.save(); err != nil {
+		s.cfg.Logger.Warn("failed to save the stamps of cached files; the files may be read again after a restart",
+			"err", err)
 	}
 }
 

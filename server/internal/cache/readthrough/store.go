@@ -35,6 +35,7 @@ type store struct {
 	log        *slog.Logger
 	owned      func() func(layout.KeyHash) bool // see Config.Owned
 	namespaces func() []*kvdv1.NamespaceInfo    // see Config.ListNamespaces
+	peers      func() []uint64                  // see Config.LivePeers
 
 	// caching admits whatever adds a chunk to a tier. Once it is closed, the store only passes reads through.
 	caching *lifecycle.Gate
@@ -49,6 +50,10 @@ type store struct {
 	overflow          *overflowCache // shared by all namespaces
 	metadata          *metadataCache // shared by all namespaces
 	recentMisses      *recentMisses  // shared by all namespaces
+	stamps            *stampTable    // shared by all namespaces that have an origin
+
+	// lacksStamps means that the origin has served an object without a stamp, as every bucket does.
+	lacksStamps atomic.Bool
 
 	// These fields track the reads in progress, so that concurrent requests can share them. Each
 	// role in which a node loads chunks (see roles.go) has its own set. With a single set, two
@@ -95,6 +100,7 @@ func (st *store) identify(c *chunk, wanted *kvdv1.FetchRequest_Chunk) bool {
 	}
 	c.key = layout.MakeCacheKey(m.ID, c.index)
 	c.size = m.ChunkLen(c.index)
+	c.stamp = st.stamps.get(c.key)
 	return true
 }
 
@@ -262,7 +268,9 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 	// The buffer is allocated only once the origin has begun to answer. Buffers that clients can
 	// read directly are scarce, so a slow origin must not tie them up.
 	var buf *buffer
+	var served origin.Object
 	alloc := func(o origin.Object) []byte {
+		served = o
 		trace.Enter("transfer")
 		answered()
 		if first.index == 0 {
@@ -285,6 +293,7 @@ func (st *store) readOrigin(ctx context.Context, neighbors []*chunk, d destinati
 		return err
 	}
 	trace.Enter("cache")
+	st.recordRead(ctx, neighbors, served)
 	for i, c := range neighbors {
 		use(c, hashChunk(buf, i*layout.ChunkSize, c.size))
 	}
@@ -342,6 +351,9 @@ func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 	at, ok := st.memory.Lookup(c.key[:])
 	if !ok {
 		at, ok = st.memory.Admit(arena.Item{Key: c.key[:], Value: data, Flags: layout.FlagLocal})
+	}
+	if ok && st.dropIfOutdated(c) {
+		return layout.Place{}, false
 	}
 	return at.Place, ok
 }

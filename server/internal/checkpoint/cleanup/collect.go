@@ -124,6 +124,10 @@ func (s *Service) collect(ctx context.Context, a *activity) error {
 		if err != nil || !resp.GetReleased() {
 			return err
 		}
+		// A later write acquires its directory, which keeps the namespace from being dropped.
+		if err := s.cfg.Ownership.RememberWritten(ctx, a.ns); err != nil {
+			return err
+		}
 	}
 	op := &kvdv1.CollectionOp{Action: kvdv1.CollectionOp_ACTION_BEGIN, NamespaceId: id, CollectionId: rand.Uint64() | 1}
 	if _, err := s.ChangeCollection(ctx, op); err != nil {

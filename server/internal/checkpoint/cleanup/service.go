@@ -47,6 +47,7 @@ type Queues interface {
 // Ownership knows where namespaces write. ownership.Service implements it.
 type Ownership interface {
 	TrimWritten(ctx context.Context, ns *kvdv1.NamespaceInfo, active []string) error
+	RememberWritten(context.Context, *kvdv1.NamespaceInfo) error
 	TrimExternal(context.Context, *kvdv1.NamespaceInfo) error
 	Release(context.Context, *kvdv1.ReleaseRequest) (*kvdv1.PrefixUse, error)
 }

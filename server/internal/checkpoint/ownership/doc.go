@@ -35,6 +35,7 @@
 // waits until the other namespace has uploaded its changes, and then reads from the origin.
 //
 // A directory ceases to be written and external after its last record has been removed (trim.go).
+// The meta group still remembers that it has been written (history.go).
 //
 // # Ownership
 //

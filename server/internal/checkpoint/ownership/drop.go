@@ -21,6 +21,8 @@ func (s *Service) DropNamespace(
 	if ns.GetOrigin() == "" {
 		return s.cfg.Meta.DropNamespace(ctx, req)
 	}
+	// An operator's drop must not wait for an upgrade. Without the record, a flush of the URL merely fails.
+	_ = s.RememberWritten(ctx, ns)
 	if meta.OwnsAny(ns, "") {
 		// The route is unrepeatable so that the caller gets the leader's REASON_DIRTY at once. The
 		// router would otherwise treat that error as temporary, and retry.

@@ -60,6 +60,9 @@ func (s *Service) TrimWritten(ctx context.Context, ns *kvdv1.NamespaceInfo, acti
 		if current, err := s.ledTerm(ctx, ns); err != nil || current != term {
 			return errChanging
 		}
+		if err := s.remember(ctx, ns, dirset.Set(c.Head.Written).Without(needed)); err != nil {
+			return err
+		}
 		c.Head.Written = needed.Intersect(c.Head.Written)
 		return nil
 	})

@@ -51,6 +51,7 @@
 //   - precedence.go: objects that kvd has written without this cluster.
 //   - senders.go: which node sends each part of a large value.
 //   - resume.go: continuing a multipart upload after a change of leader.
+//   - hash.go: keeping the hash of a value that was written through kvd-s3.
 //   - room.go: the limits on dirty data.
 //   - loss.go: changes that have lost their data, and rollback.
 //   - rebuild.go: logs that have lost only what the origin already has.

@@ -18,7 +18,8 @@ import (
 //
 // The two leaders need not exclude each other. The value is frozen, so a late part has the same
 // bytes, and a late completion was approved for this same change. If the upload has been aborted
-// or has expired, the origin says so, and the task starts a new one (task.checkUpload).
+// or has expired, the origin says so, and the task starts a new one (task.checkUpload). So it does if
+// another program has written the key in the meantime, after which S3 refuses the upload.
 
 // recordInterval is how often a task records the parts that it has sent. Recording each part by
 // itself would rewrite the change's record thousands of times.
@@ -39,6 +40,7 @@ func (t *task) resumeUpload() {
 		return
 	}
 	t.upload = origin.Upload{Key: t.key(), ID: c.UploadId}
+	t.resumed = true
 	t.parts = divideIntoParts(c.Size)
 	for i, tag := range c.PartTags {
 		if tag != "" {

@@ -3,7 +3,7 @@ package writeback
 import (
 	"context"
 	"errors"
-	"strings"
+	"fmt"
 	"sync/atomic"
 	"time"
 
@@ -74,12 +74,13 @@ type task struct {
 	cancel  context.CancelFunc
 	stopped chan struct{}
 
-	// Only the goroutine that executes task.run uses these four fields. change is what the task
+	// Only the goroutine that executes task.run uses these five fields. change is what the task
 	// applies. Until freeze is called, a newer write of the key can replace its value.
-	change *kvdv1.Change
-	upload origin.Upload // the multipart upload; it has no ID until this task has recorded or resumed one
-	parts  []origin.Part // the upload's parts; a part without a tag has not been sent yet
-	alone  bool          // whether the cluster had only one node when the task began
+	change  *kvdv1.Change
+	upload  origin.Upload // the multipart upload; it has no ID until this task has recorded or resumed one
+	parts   []origin.Part // the upload's parts; a part without a tag has not been sent yet
+	resumed bool          // whether an earlier task has created the upload
+	alone   bool          // whether the cluster had only one node when the task began
 
 	sent       atomic.Int64 // the number of bytes that the origin has received as parts
 	failure    atomic.Pointer[failure]
@@ -236,6 +237,19 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 		err = refuse(kvdv1.ErrorDetail_REASON_ORIGIN_ARCHIVED, err.Error(), "or run "+discard)
 	case errors.Is(err, origin.ErrFull):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_FULL, "%v, and the upload will resume", err)
+	case errors.Is(err, origin.ErrOvertaken):
+		err = refuse(kvdv1.ErrorDetail_REASON_NOT_READY, err.Error()+", so kvd uploads it again",
+			"if this goes on, stop the other writer, or run "+discard+" to keep its version")
+	case errors.Is(err, origin.ErrNoUpload):
+		err = refuse(kvdv1.ErrorDetail_REASON_NOT_READY, err.Error()+", so kvd begins another",
+			"if this goes on, check what aborts the bucket's uploads, or run "+discard+" to give up the change")
+	case errors.Is(err, origin.ErrDenied), errors.Is(err, origin.ErrMisconfigured):
+		// No setting of the bucket or the nodes may help, as if the object is under a legal hold.
+		err = fmt.Errorf("%w; if the origin will never accept this change, copy what you need, and run %s",
+			err, discard)
+	case errors.Is(err, origin.ErrUnavailable) && isStale(t.change, t.clock.Now()):
+		// A service can also keep failing the requests for one key.
+		err = fmt.Errorf("%w; if the origin fails only this change, copy what you need, and run %s", err, discard)
 	case errors.Is(err, fsm.ErrValueLost):
 		err = rpcerr.New(kvdv1.ErrorDetail_REASON_VALUE_LOST, "upload %q: %v", t.key(), err)
 	}
@@ -292,15 +306,14 @@ func stateOf(obj origin.Object) *kvdv1.OriginState {
 // origin. The caller sets Approve, which decides whether the existing object may be replaced.
 func (t *task) write() origin.Write {
 	id := formatWriteID(t.scope, t.change)
-	// Decoding cannot fail, because the attributes were validated before they were stored.
-	attributes, _ := layout.DecodeAttributes(t.change.Attributes)
+	attributes := t.attributes()
 	return origin.Write{
 		Key:         t.key(),
 		ID:          id,
 		Source:      t.sourceName(),
 		CopiesParts: len(t.change.Stub) > 0 || (t.change.SourceIndex != 0 && !t.cannotCopy.Load()),
 		ContentType: attributes.ContentType,
-		Metadata:    attributes.Metadata,
+		Metadata:    t.metadata(),
 		Headers:     attributes.Headers,
 		ClassDropped: func(class string) {
 			t.log.Warn("the origin does not have the storage class, so the object gets the bucket's default",
@@ -347,16 +360,6 @@ func (t *task) multipart() bool {
 	return len(c.ValueId) > 0 && c.Size > 0 && !t.alone && !t.hashNeedsPut()
 }
 
-// hashNeedsPut reports whether a client of kvd-s3 was given the value's MD5 hash as its ETag, and
-// the origin would give the object the same ETag after a plain put, but not after a multipart
-// upload. Clients see the origin's ETag once the cluster has forgotten the value, and without a
-// hash they may take a changed file for unchanged.
-func (t *task) hashNeedsPut() bool {
-	attributes, _ := layout.DecodeAttributes(t.change.Attributes) // validated before they were stored
-	isHash := attributes.GatewayETag != "" && !strings.Contains(attributes.GatewayETag, "-")
-	return isHash && strings.HasPrefix(t.url, "s3://")
-}
-
 // uploadParts gives the origin all parts of a value that needs a multipart upload. It uses a
 // server-side copy if the origin already has the bytes under another key.
 func (t *task) uploadParts(ctx context.Context) error {
@@ -392,10 +395,16 @@ func (t *task) uploadParts(ctx context.Context) error {
 	return t.checkUpload(t.sendParts(ctx))
 }
 
-// checkUpload returns err unchanged. If err says that the origin no longer has the multipart
-// upload, checkUpload makes the next attempt start a new one.
+// checkUpload returns err unchanged. If err says that the multipart upload cannot be completed,
+// checkUpload makes the next attempt start a new one.
+//
+// An upload keeps the settings with which it was created, such as its encryption key. If the origin
+// refuses one that an earlier leader has created, an operator may have corrected those settings
+// since, so that upload is replaced too.
 func (t *task) checkUpload(err error) error {
-	if errors.Is(err, origin.ErrNoUpload) {
+	isRefusal := errors.Is(err, origin.ErrDenied) || errors.Is(err, origin.ErrMisconfigured)
+	mayBeOutdated := t.resumed && isRefusal && !errors.Is(err, origin.ErrCredentials)
+	if errors.Is(err, origin.ErrNoUpload) || errors.Is(err, origin.ErrOvertaken) || mayBeOutdated {
 		t.upload = origin.Upload{}
 	}
 	return err
@@ -418,6 +427,7 @@ func (t *task) createUpload(ctx context.Context) error {
 		return errors.Join(err, t.origin.Abort(ctx, upload))
 	}
 	t.upload = upload
+	t.resumed = false
 	t.parts = nil
 	t.sent.Store(0)
 	return nil

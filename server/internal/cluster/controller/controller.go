@@ -84,11 +84,13 @@ func New(cfg Config) *Controller {
 	}
 }
 
-// Start runs the scheduler, the reconciler and the cleanup of cache nodes until the node stops.
+// Start runs the scheduler, the reconciler, the cleanup of cache nodes and the upgrade of the
+// entries' format until the node stops.
 func (c *Controller) Start() {
 	c.cfg.Life.Go(c.runScheduler)
 	c.cfg.Life.Go(c.runReconciler)
 	c.cfg.Life.Go(c.runCacheNodeCleanup)
+	c.cfg.Life.Go(c.cfg.Meta.RunUpgrade)
 }
 
 // Wake notifies the scheduler and the reconciler that the node registry has changed. It does not

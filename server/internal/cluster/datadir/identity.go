@@ -18,9 +18,6 @@ const (
 	// IdentityFile is the name of the file that stores the Identity.
 	IdentityFile = "cluster.json"
 
-	// SpecFormat is the supported format of the cluster spec, the settings fixed when a cluster is
-	// created.
-	SpecFormat = 1
 	// MaxShards is the maximum number of shards in a cluster.
 	MaxShards = 4095
 	// MaxReplication is the maximum replication factor.
@@ -59,8 +56,9 @@ func (id *Identity) Validate() error {
 	initial := m.GetReplication()
 	target := m.GetTargetReplication()
 	switch {
-	case m.GetFormat() != SpecFormat:
-		return fmt.Errorf("cluster spec has format %d, but this kvd supports format %d", m.GetFormat(), SpecFormat)
+	case m.GetFormat() != kvdv1.SpecFormat && m.GetFormat() != kvdv1.SpecFormatIndexOne:
+		return fmt.Errorf("cluster spec has format %d, but this kvd supports formats %d and %d",
+			m.GetFormat(), kvdv1.SpecFormat, kvdv1.SpecFormatIndexOne)
 	case len(m.GetClusterId()) != 32:
 		return fmt.Errorf("cluster ID %q must have 32 digits", m.GetClusterId())
 	case m.GetShards() == 0 || m.GetShards() > MaxShards:
@@ -130,14 +128,28 @@ func (d *Dir) LoadIdentity() (*Identity, error) {
 // ReadIdentity is like Dir.LoadIdentity for a directory that the caller has not locked.
 func ReadIdentity(path string) (*Identity, error) { return (&Dir{path: path}).LoadIdentity() }
 
+// IdentityFormat returns the format that the identity file in the directory at path states. The
+// caller must have loaded the identity, which validates the file.
+func IdentityFormat(path string) (uint32, error) {
+	var j identityJSON
+	_, err := (&Dir{path: path}).ReadJSON(IdentityFile, &j)
+	return j.Format, err
+}
+
 // onlyFormatChanged reports whether the identity file b matches its checksum once its format number
-// is replaced by the current one. If so, an unknown format number is due to corruption, and not to
+// is replaced by a supported one. If so, an unknown format number is due to corruption, and not to
 // another version of kvd.
 func onlyFormatChanged(b []byte) bool {
 	var j identityJSON
-	err := json.Unmarshal(b, &j)
-	j.Format = compat.DataDir.Max
-	return err == nil && j.checksum() == j.Checksum
+	if json.Unmarshal(b, &j) != nil {
+		return false
+	}
+	for j.Format = compat.DataDir.Min; j.Format <= compat.DataDir.Max; j.Format++ {
+		if j.checksum() == j.Checksum {
+			return true
+		}
+	}
+	return false
 }
 
 func decodeIdentity(b []byte) (*Identity, error) {

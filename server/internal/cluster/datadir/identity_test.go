@@ -17,7 +17,7 @@ import (
 
 func testIdentity() *Identity {
 	return &Identity{NodeID: 1, Spec: &kvdv1.ClusterSpec{
-		Format:      SpecFormat,
+		Format:      kvdv1.SpecFormat,
 		ClusterId:   strings.Repeat("ab", 16),
 		Shards:      2,
 		Replication: 1,
@@ -73,7 +73,7 @@ func TestLoadIdentityRejectsBadFile(t *testing.T) {
 func TestLoadIdentityValidates(t *testing.T) {
 	d := openTemp(t)
 	for name, mutate := range map[string]func(*Identity){
-		"newer spec":          func(id *Identity) { id.Spec.Format++ },
+		"newer spec":          func(id *Identity) { id.Spec.Format = kvdv1.SpecFormatIndexOne + 1 },
 		"not in spec":         func(id *Identity) { id.NodeID = 5 },
 		"initial node joined": func(id *Identity) { id.Joined = 5 },
 		"no shards":           func(id *Identity) { id.Spec.Shards = 0 },

@@ -179,7 +179,7 @@ func NewSpec(cfg Config, nodes []*kvdv1.NodeRecord) *kvdv1.ClusterSpec {
 	}
 	largestOdd := uint32(len(nodes)-1) | 1
 	m := &kvdv1.ClusterSpec{
-		Format:        datadir.SpecFormat,
+		Format:        kvdv1.SpecFormat,
 		ClusterId:     fmt.Sprintf("%016x%016x", RandomID(), RandomID()),
 		HashSeed:      RandomID(),
 		Shards:        cfg.Shards,

@@ -223,6 +223,8 @@ func (s service) Raft(stream kvdv1.Peer_RaftServer) error {
 // replacing nodes.
 type fakeMeta struct{ m *Manager }
 
+func (fakeMeta) EntryFormat() uint32 { return 0 }
+
 func (fakeMeta) Barrier(context.Context) error { return nil }
 
 func (fakeMeta) AtLeader(

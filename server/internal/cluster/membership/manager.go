@@ -196,6 +196,7 @@ func (m *Manager) Self() *kvdv1.Identity {
 		Boots:       m.boots.own.Load(),
 		Protocol:    compat.Protocol.Max,
 		MinProtocol: compat.Protocol.Min,
+		EntryFormat: compat.EntryFormat,
 		Role:        m.cfg.Role,
 	}
 	if id := m.Identity(); id != nil {
@@ -254,6 +255,13 @@ func (m *Manager) MarkOpened() error {
 	}
 	id.Opened = true
 	return m.saveIdentityLocked(&id)
+}
+
+// RewriteIdentity stores the node's identity again, in the newest format.
+func (m *Manager) RewriteIdentity() error {
+	m.identityMu.Lock()
+	defer m.identityMu.Unlock()
+	return m.saveIdentityLocked(m.Identity())
 }
 
 func (m *Manager) saveIdentity(id *datadir.Identity) error {

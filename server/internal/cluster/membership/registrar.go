@@ -27,6 +27,7 @@ type MetaClient interface {
 	AtLeader(ctx context.Context, local func(context.Context) error,
 		remote func(context.Context, grpc.ClientConnInterface) error) error
 	ProposeNode(ctx context.Context, op *kvdv1.NodeOp) (meta.NodeResult, error)
+	EntryFormat() uint32
 }
 
 // Registrar writes to the node registry in the meta group. It admits joining nodes and keeps node
@@ -219,6 +220,11 @@ func (r *Registrar) checkReachable(ctx context.Context, req *kvdv1.JoinRequest) 
 	if found.GetBootId() != req.GetBootId() {
 		return rpcerr.Invalid("advertised address %s belongs to node %d of cluster %q; check --advertise",
 			addr, found.GetNodeId(), found.GetClusterId())
+	}
+	if format := r.meta.EntryFormat(); !meta.IsCache(req.GetNode()) && found.GetEntryFormat() < format {
+		return rpcerr.New(kvdv1.ErrorDetail_REASON_PROTOCOL,
+			"the cluster's logs have format %d, but the joining server supports up to %d; upgrade it",
+			format, found.GetEntryFormat())
 	}
 	return checkProtocol(r.members.Self(), found)
 }

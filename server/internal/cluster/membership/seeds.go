@@ -15,22 +15,18 @@ import (
 	"google.golang.org/grpc"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/parse"
 )
 
-const defaultPort = "7400"
+const defaultPort = 7400
 
 // SplitJoinAddress parses HOST[:PORT]. The port defaults to 7400.
 func SplitJoinAddress(s string) (host, port string, err error) {
-	valid := true
-	if host, port, err = net.SplitHostPort(s); err != nil {
-		host = strings.TrimSuffix(strings.TrimPrefix(s, "["), "]")
-		port = defaultPort
-		valid = !strings.Contains(host, ":") || net.ParseIP(host) != nil
+	host, number, err := parse.Address(s, defaultPort)
+	if err != nil {
+		return "", "", fmt.Errorf("--join address %w; expected HOST or HOST:PORT, such as kvd-0.kvd:7400", err)
 	}
-	if n, err := strconv.ParseUint(port, 10, 16); !valid || host == "" || err != nil || n == 0 {
-		return "", "", fmt.Errorf("--join address %q must be HOST or HOST:PORT, such as kvd-0.kvd:7400", s)
-	}
-	return host, port, nil
+	return host, strconv.Itoa(number), nil
 }
 
 // seed is an address of a node to join, resolved from a name in Config.Join.

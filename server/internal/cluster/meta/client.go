@@ -3,6 +3,7 @@ package meta
 import (
 	"context"
 	"log/slog"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -58,7 +59,10 @@ type Client struct {
 	Store      *engine.Group
 	Namespaces *Namespaces
 	Tokens     *Tokens
+	Registry   *Registry
 	Router     *router.Router
+	// HelloAll greets all nodes, and returns the answers by node ID.
+	HelloAll func(context.Context) map[uint64]*kvdv1.HelloResponse
 	// TLSEnabled reports whether this node can serve namespaces that require TLS.
 	TLSEnabled bool
 
@@ -69,6 +73,9 @@ type Client struct {
 	// lastRead is the cluster's metadata as last read from Store to answer the polls of cache
 	// nodes.
 	lastRead atomic.Pointer[kvdv1.Metadata]
+	// replacing is locked while the leader replaces tokens, and read-locked while it revokes one.
+	// Nobody waits for it: a request that finds it taken is repeated.
+	replacing sync.RWMutex
 }
 
 // Barrier waits until this node, which must be the leader, has applied every change that was

@@ -157,6 +157,10 @@ func (c *Client) RevokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest)
 }
 
 func (c *Client) revokeToken(ctx context.Context, req *kvdv1.RevokeTokenRequest) (*kvdv1.RevokeTokenResponse, error) {
+	if !c.replacing.TryRLock() {
+		return nil, errTokensChanging
+	}
+	defer c.replacing.RUnlock()
 	// A newly elected leader may not have applied all committed entries yet. Wait until it has, or
 	// an existing token could be reported as unknown and stay valid.
 	if err := c.Barrier(ctx); err != nil {

@@ -76,7 +76,7 @@ func (n *Namespaces) changeCollection(b *engine.Batch, op *kvdv1.CollectionOp) (
 	case kvdv1.CollectionOp_ACTION_FINISH:
 		isCurrent := have.GetCollectionId() != 0 && have.GetCollectionId() == op.GetCollectionId()
 		if isCurrent && IsImplicit(n.List(), have) && !OwnsAny(have, "") {
-			return n.drop(b, have.GetId())
+			return n.drop(b, have.GetId(), false)
 		}
 	}
 	return NamespaceResult{Info: ns}, n.store(b, ns)

@@ -45,6 +45,11 @@ func readMetadata(index uint64, scan scanFunc) (md *kvdv1.Metadata, err error) {
 		return nil, err
 	}
 	md.Lease = cmp.Or(leases...)
+	formats, err := readRecords(scan, auxFormat, decodeUint32)
+	if err != nil {
+		return nil, err
+	}
+	md.EntryFormat = cmp.Or(formats...)
 	err = scan(auxShard, func(key, value []byte) (bool, error) {
 		r, err := decodeShardRecord(key, value)
 		if err == nil {
@@ -73,6 +78,7 @@ func (s State) install(md *kvdv1.Metadata) {
 	s.Tokens.set(md.GetTokens())
 	s.Shards.set(md.GetShards())
 	s.StateLease.known.Store(md.GetLease())
+	s.Registry.entryFormat.Store(md.GetEntryFormat())
 	s.Registry.set(md.GetIndex(), md.GetNodes())
 }
 

@@ -184,11 +184,11 @@ func (n *Namespaces) apply(b *engine.Batch, bounds Boundaries, op *kvdv1.Namespa
 	case op.GetUpdate() != nil:
 		return n.update(b, op.GetUpdate())
 	case op.GetOwnership() != nil:
-		return n.changeOwnership(b, bounds, op.GetOwnership())
+		return n.changeOwnership(b, bounds, op.GetOwnership(), op.GetUnrecorded())
 	case op.GetCollection() != nil:
 		return n.changeCollection(b, op.GetCollection())
 	case op.GetDrop() != 0:
-		return n.drop(b, op.GetDrop())
+		return n.drop(b, op.GetDrop(), op.GetUnrecorded())
 	case op.GetShardLoss() != nil:
 		return NamespaceResult{}, n.recordLoss(b, op.GetShardLoss())
 	}
@@ -265,14 +265,15 @@ func (n *Namespaces) store(b *engine.Batch, info *kvdv1.NamespaceInfo) error {
 	return putRecord(b, auxNamespace, uint32Key(info.GetId()), info)
 }
 
-func (n *Namespaces) drop(b *engine.Batch, id uint32) (NamespaceResult, error) {
+// drop removes a namespace. For unrecorded, see the field of kvdv1.NamespaceOp.
+func (n *Namespaces) drop(b *engine.Batch, id uint32, unrecorded bool) (NamespaceResult, error) {
 	r := NamespaceResult{Existed: n.ByID(id) != nil}
 	lastID := n.known.Load().lastID
 	if err := putRecord(b, auxLastID, nil, &kvdv1.NamespaceInfo{Id: lastID}); err != nil {
 		return r, err
 	}
 	drops := n.known.Load().drops
-	if ns := n.ByID(id); ns.GetWritable() && !IsUnnamed(ns) {
+	if ns := n.ByID(id); ns.GetWritable() && !IsUnnamed(ns) && !unrecorded {
 		drops = withDrop(drops, ns)
 		if err := putRecord(b, auxDrops, nil, drops); err != nil {
 			return r, err

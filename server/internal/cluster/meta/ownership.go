@@ -102,7 +102,7 @@ func (c *Client) ChangeOwnership(ctx context.Context, op *kvdv1.OwnershipOp) (*k
 }
 
 func (n *Namespaces) changeOwnership(
-	b *engine.Batch, bounds Boundaries, op *kvdv1.OwnershipOp,
+	b *engine.Batch, bounds Boundaries, op *kvdv1.OwnershipOp, unrecorded bool,
 ) (NamespaceResult, error) {
 	have := n.ByID(op.GetNamespaceId())
 	if have == nil {
@@ -114,7 +114,7 @@ func (n *Namespaces) changeOwnership(
 		if OwnsAny(have, "") && !isReleasingAll {
 			return NamespaceResult{Info: have, Refused: true}, nil
 		}
-		return n.drop(b, have.GetId())
+		return n.drop(b, have.GetId(), unrecorded)
 	}
 	ns := withOwnership(have, bounds.Excluded(have), op)
 	if ns == nil {

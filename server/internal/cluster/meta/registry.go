@@ -31,6 +31,8 @@ type Registry struct {
 	// node records. It must not block.
 	onChange func(index uint64, Nodes []*kvdv1.NodeRecord)
 	nodes    atomic.Pointer[[]*kvdv1.NodeRecord]
+
+	entryFormat atomic.Uint32 // see upgrade.go
 }
 
 // MaxNodeText is the maximum length of each string in a node record, in bytes.

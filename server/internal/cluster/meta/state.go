@@ -21,6 +21,9 @@ const (
 	auxLastNode  = 'l' // empty key -> highest node ID issued when a NodeRecord was last deleted
 	auxShard     = 's' // shard number -> ShardRecord
 	auxLease     = 'k' // empty key -> StateLease
+	auxFormat    = 'f' // empty key -> the newest Command.Format that may be proposed
+	auxWritten   = 'w' // entry of a dirset.Set of URLs -> empty
+	auxWrittenN  = 'W' // empty key -> the number of auxWritten records
 )
 
 // State is the state of the meta group. It implements fsm.Applier.
@@ -77,6 +80,8 @@ func (State) Validate(it engine.Item) (err error) {
 		_, err = decodeNamespace(it.Key, it.Value)
 	case auxDrops:
 		_, err = decodeDrops(it.Key, it.Value)
+	case auxFormat, auxWrittenN:
+		_, err = decodeUint32(it.Key, it.Value)
 	case auxToken:
 		_, err = decodeToken(it.Key, it.Value)
 	case auxLastNode:
@@ -92,14 +97,18 @@ func (State) Validate(it engine.Item) (err error) {
 }
 
 // ApplyCommand applies cmd to the in-memory state and adds the same changes to b. The result is a
-// NamespaceResult, TokenResult or NodeResult, a bool for a StateOp, or nil for a ShardOp. It
-// depends only on the Raft log, never on the local clock.
+// NamespaceResult, TokenResult or NodeResult, nil for a ShardOp, or else whether cmd had an effect.
+// It depends only on the Raft log, never on the local clock.
 func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
 	switch op := cmd.GetOp().(type) {
 	case *kvdv1.Command_Node:
 		return s.Registry.apply(b, index, cmd.GetLeaderUnixMs(), op.Node)
 	case *kvdv1.Command_Shard:
 		return nil, s.Shards.apply(b, op.Shard)
+	case *kvdv1.Command_Upgrade:
+		return s.Registry.upgrade(b, cmd.GetFormat(), op.Upgrade)
+	case *kvdv1.Command_Remember:
+		return true, remember(b, op.Remember.GetUrls(), maxWrittenDirs)
 	}
 	// The other commands can change the boundaries, among which the grants of expired tokens must not count.
 	before := s.boundaries()
@@ -137,6 +146,13 @@ func errUnsupported(op any) error {
 }
 
 func uint32Key(id uint32) []byte { return binary.BigEndian.AppendUint32(nil, id) }
+
+func decodeUint32(_, value []byte) (uint32, error) {
+	if len(value) != 4 {
+		return 0, fmt.Errorf("%w: a number in the meta group has %d bytes", engine.ErrCorrupt, len(value))
+	}
+	return binary.BigEndian.Uint32(value), nil
+}
 
 func putRecord(b *engine.Batch, kind byte, key []byte, rec proto.Message) error {
 	v, err := proto.Marshal(rec)

@@ -29,7 +29,7 @@ const generationIndexes = 1 << 40
 //
 // The meta group's indexes are not versions, and a cluster of generation zero has no predecessor.
 func InitialIndex(spec *kvdv1.ClusterSpec, group uint64) uint64 {
-	if group == 0 || spec.GetGeneration() == 0 {
+	if group == 0 || spec.GetGeneration() == 0 || spec.GetFormat() == kvdv1.SpecFormatIndexOne {
 		return 1
 	}
 	offset := xxh3.HashString(spec.GetClusterId()) % (generationIndexes / 2)

@@ -62,17 +62,26 @@ func (s *Shard) addEvictable(b *engine.Batch, now int64, namespace uint32, key [
 	if v.Flags&layout.FlagEvictable == 0 {
 		return nil
 	}
+	shares, err := ListEvictable(b, now, namespace, key, v)
+	s.usage.addEvictable(namespace, shares, +1)
+	return err
+}
+
+// ListEvictable adds an evictable value that was written at the given time to the list and to the index by owner.
+// It returns the shares of the value's owners.
+func ListEvictable(
+	b *engine.Batch, writtenUnixMs int64, namespace uint32, key []byte, v engine.Value,
+) ([]*kvdv1.OwnerShare, error) {
 	m, _ := manifestOf(v)
 	shares := sharesOf(m)
-	s.usage.addEvictable(namespace, shares, +1)
 	for _, share := range shares {
 		if err := b.PutAux(auxOwned, ownedKey(namespace, share.GetNodeId(), key), nil); err != nil {
-			return err
+			return nil, err
 		}
 	}
-	return putRecord(b, auxEvictable, evictableKey(namespace, v.Version, key), &kvdv1.EvictableRecord{
+	return shares, putRecord(b, auxEvictable, evictableKey(namespace, v.Version, key), &kvdv1.EvictableRecord{
 		Version:       v.Version,
-		WrittenUnixMs: now,
+		WrittenUnixMs: writtenUnixMs,
 		ChargedBytes:  int64(len(key)) + chargedSize(v, len(v.Data)) + m.Size,
 		InlineBytes:   int64(len(v.Data)),
 		ChunkBytes:    m.Size,

@@ -11,7 +11,7 @@ import (
 )
 
 // increment adds to the decimal integer that op's key holds, and puts the sum. The user metadata in
-// op always applies, but its expiry and other attributes apply only if it creates the key.
+// op applies by default, but its expiry and other attributes apply only if it creates the key.
 func (s *Shard) increment(b *engine.Batch, index uint64, now int64, op *kvdv1.PutOp) (WriteResult, error) {
 	_, _, live, err := currentValue(b, op, now)
 	if err != nil {
@@ -32,7 +32,12 @@ func (s *Shard) increment(b *engine.Batch, index uint64, now int64, op *kvdv1.Pu
 		stored, _ := layout.DecodeAttributes(old.Attributes)
 		given, _ := layout.DecodeAttributes(op.GetAttributes())
 		attributes := stored.AfterEdit()
-		attributes.Metadata = given.Metadata
+		switch op.GetIncrementMetadata() {
+		case kvdv1.IncrementMetadata_INCREMENT_METADATA_REPLACE:
+			attributes.Metadata = given.Metadata
+		case kvdv1.IncrementMetadata_INCREMENT_METADATA_KEEP:
+			attributes.Metadata = stored.Metadata
+		}
 		put.Attributes = attributes.Encode()
 		put.ExpiresUnixMs = old.Expiry
 	}

@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/storage/arena"
@@ -62,11 +63,6 @@ type Applier interface {
 	// be deterministic. An error stops the replica.
 	ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (result any, err error)
 }
-
-// entryFormat is the newest command format that this version can apply. Every supported
-// version can apply it too, so today's entries leave Command.Format unset. A new kind of entry must
-// carry a higher number, at which an older node stops instead of misapplying the entry.
-const entryFormat = 0
 
 // New returns the state machine of the Raft group with the given ID. Its state is loaded from the
 // engine later, when Raft calls Open.
@@ -187,10 +183,10 @@ func (m *StateMachine) Apply(entries []raft.Entry, through, throughTerm uint64) 
 			b.Discard()
 			return nil, fmt.Errorf("%w: decode entry %d of group %d: %w", engine.ErrCorrupt, e.Index, m.ID, err)
 		}
-		if f := cmd.GetFormat(); f > entryFormat {
+		if f := cmd.GetFormat(); f > compat.EntryFormat {
 			b.Discard()
-			return nil, fmt.Errorf("%w: entry %d of group %d has format %d, newest supported is %d; upgrade kvd",
-				engine.ErrFormat, e.Index, m.ID, f, entryFormat)
+			return nil, fmt.Errorf("%w: entry %d of group %d has the %w format %d, newest supported is %d; upgrade kvd",
+				engine.ErrFormat, e.Index, m.ID, compat.ErrVersion, f, compat.EntryFormat)
 		}
 		if cmd.GetPrepareHash() != nil {
 			if err := m.prepareHashLocked(b, e); err != nil {

@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -200,8 +201,9 @@ func TestApplyRejectsNewerFormat(t *testing.T) {
 	r.applyOne(put("a"))
 	at := r.shard.AppliedIndex()
 	newer := put("c")
-	newer.Format = entryFormat + 1
+	newer.Format = compat.EntryFormat + 1
 	_, err := r.shard.Apply([]raft.Entry{command(t, at+1, put("b")), command(t, at+2, newer)}, at+2, 1)
 	require.ErrorIs(t, err, engine.ErrFormat)
+	require.ErrorIs(t, err, compat.ErrVersion, "a local cache would discard its data after any other error")
 	require.Equal(t, at, r.shard.AppliedIndex())
 }

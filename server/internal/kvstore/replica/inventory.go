@@ -47,6 +47,17 @@ func (j inventoryJSON) checksum() string {
 	return fmt.Sprintf("%016x", xxh3.Hash(b))
 }
 
+// onlyFormatChanged reports whether the checksum matches once a supported format number is
+// substituted. If so, an unknown number is corrupt, and not the format of another version of kvd.
+func (j inventoryJSON) onlyFormatChanged() bool {
+	for j.Format = compat.DataDir.Min; j.Format <= compat.DataDir.Max; j.Format++ {
+		if j.checksum() == j.Sum {
+			return true
+		}
+	}
+	return false
+}
+
 func (c inventory) encode() []byte {
 	j := inventoryJSON{Format: compat.DataDir.Max, Replicas: c}
 	j.Sum = j.checksum()
@@ -57,10 +68,7 @@ func (c inventory) encode() []byte {
 func decodeInventory(path string, b []byte) (inventory, error) {
 	var j inventoryJSON
 	err := json.Unmarshal(b, &j)
-	// If the checksum matches once the current format number is substituted, the stored number is
-	// corrupt. Do not report that as an unsupported format.
-	current := inventoryJSON{Format: compat.DataDir.Max, Replicas: j.Replicas}
-	if err := datadir.CheckFormat(path, b, compat.DataDir); err != nil && j.Sum != current.checksum() {
+	if err := datadir.CheckFormat(path, b, compat.DataDir); err != nil && !j.onlyFormatChanged() {
 		return nil, err
 	}
 	switch {

@@ -14,7 +14,8 @@
 //
 // [Run] does the following. A dry run stops after step 3.
 //
-//  1. It opens a scratch clone of each directory (survivors.open), including damaged ones.
+//  1. It opens a scratch clone of each directory (survivors.open), including damaged ones, and
+//     migrates the clone to the newest format.
 //  2. For each Raft group, it picks the readable replica that would win an election (choose). The
 //     group is complete if every majority of its voters includes a survivor with an intact log, and
 //     uncertain otherwise. If all replicas are corrupt, the readable keys of the newest are used.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/fsutil"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
+	"github.com/kvd-io/kvd/server/internal/kvstore/migrate"
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
@@ -115,6 +116,10 @@ func (s *survivors) add(path string, report *Report) error {
 		return err
 	}
 	s.cleanup = append(s.cleanup, e.Close)
+	// Damage is left in place here. It is reported for each group when the replicas are read.
+	if err := migrate.Salvage(e, path, id.Spec.GetShards()); err != nil {
+		return err
+	}
 	s.all = append(s.all, &survivor{path: path, id: id, engine: e, damaged: cfg.Salvage || datadir.KnownDamaged(path)})
 	return nil
 }

@@ -37,6 +37,9 @@ type State struct {
 	Requests *Gate
 	// Proposals counts the Raft proposals in flight.
 	Proposals *Gate
+	// EntryFormat returns the newest format of log entries that every server can apply. If it is nil,
+	// only entries without a format may be proposed.
+	EntryFormat func() uint32
 	// BeforeProposal, if set, is called before each proposal and may delay it until ctx is done.
 	// The simulator uses it to put the proposals of concurrent goroutines in a repeatable order.
 	BeforeProposal func(ctx context.Context, cmd proto.Message)

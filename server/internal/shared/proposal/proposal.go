@@ -3,6 +3,9 @@
 // A proposal in flight during a leadership transfer has an unknown outcome. Every proposal
 // therefore registers with lifecycle.State.Proposals, so that shutdown can wait for all of them
 // before it transfers leadership.
+//
+// A server stops at an entry that it cannot apply. A new kind of entry is therefore refused here until
+// every server can apply it (see meta.Client.Upgrade).
 package proposal
 
 import (
@@ -59,8 +62,13 @@ func Add(
 }
 
 // begin encodes cmd and registers the proposal as in flight, so that shutdown waits for it. It
-// fails if the node has stopped accepting proposals.
+// fails if the node has stopped accepting proposals, or if a server may be unable to apply cmd.
 func begin(life *lifecycle.State, shard uint32, cmd *kvdv1.Command) ([][]byte, error) {
+	if !isAllowed(life, cmd) {
+		return nil, rpcerr.New(kvdv1.ErrorDetail_REASON_NOT_READY,
+			"shard %d: the change needs log entries of format %d; start every server with this version of kvd",
+			shard, cmd.GetFormat())
+	}
 	data, err := protoalias.Marshal(cmd)
 	if err != nil {
 		panic(fmt.Sprintf("proposal: encode command: %v", err))
@@ -70,4 +78,12 @@ func begin(life *lifecycle.State, shard uint32, cmd *kvdv1.Command) ([][]byte, e
 			"shard %d: node is transferring leadership before shutdown; retry later", shard)
 	}
 	return protoalias.Parts(data), nil
+}
+
+// isAllowed reports whether every server can apply cmd. The proposer of an upgrade has asked them.
+func isAllowed(life *lifecycle.State, cmd *kvdv1.Command) bool {
+	if cmd.GetFormat() == 0 || cmd.GetUpgrade() != nil {
+		return true
+	}
+	return life.EntryFormat != nil && cmd.GetFormat() <= life.EntryFormat()
 }

@@ -1,0 +1,66 @@
+package core
+
+import (
+	"bytes"
+	"fmt"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/kvd-io/kvd/internal/api/kvd"
+)
+
+// Keys under a URL are paths, so whoever deletes, renames or copies the prefix "step-100" most likely means that
+// directory, and not "step-1000" too. The Client does not guess. It refuses the prefix if the two meanings differ.
+
+// ErrAmbiguousPrefix means that a prefix could be the name of a directory, but also stands for keys outside that
+// directory. It wraps [kvd.ErrInvalid]. A front end adds to the message how to ask for a literal prefix.
+var ErrAmbiguousPrefix = fmt.Errorf("%w prefix", kvd.ErrInvalid)
+
+// A PrefixMode says how to read the prefix of the keys that a call changes.
+type PrefixMode int
+
+const (
+	// UnambiguousPrefix makes the call fail with [ErrAmbiguousPrefix] before it changes anything, if the
+	// namespace has an origin, and the prefix ends in a letter or digit and matches a key outside the directory
+	// of that name.
+	UnambiguousPrefix PrefixMode = iota
+	// LiteralPrefix accepts any prefix.
+	LiteralPrefix
+)
+
+// CheckCopy returns [ErrAmbiguousPrefix] if the mode forbids a copy or rename of the listed items, which replaces
+// the prefix src of their keys by dst. For example, replacing "step-100/" by "best" would create "bestmodel.pt".
+func (m PrefixMode) CheckCopy(items []kvd.Item, src, dst []byte) error {
+	if err := m.check(items, src); err != nil {
+		return err
+	}
+	if it := m.outsider(items, src, dst); it != nil {
+		return fmt.Errorf("%w: %q would turn %q into %q; write %q for the directory",
+			ErrAmbiguousPrefix, dst, it.Key, string(dst)+string(it.Key[len(src):]), string(dst)+"/")
+	}
+	return nil
+}
+
+// check returns [ErrAmbiguousPrefix] if the mode forbids a change of the items that a prefix matches.
+func (m PrefixMode) check(items []kvd.Item, prefix []byte) error {
+	if it := m.outsider(items, prefix, prefix); it != nil {
+		return fmt.Errorf("%w: %q matches %q, which is outside the directory of that name; write %q for the directory",
+			ErrAmbiguousPrefix, prefix, it.Key, string(prefix)+"/")
+	}
+	return nil
+}
+
+// outsider returns an item whose key, with name in place of the listed prefix, would be outside the directory of
+// that name. It returns nil if there is none, or if name is meant literally.
+func (m PrefixMode) outsider(items []kvd.Item, listed, name []byte) *kvd.Item {
+	last, _ := utf8.DecodeLastRune(name)
+	if m == LiteralPrefix || !unicode.In(last, unicode.Letter, unicode.Mark, unicode.Number) {
+		return nil
+	}
+	for i, it := range items {
+		if !bytes.HasPrefix(it.Key[len(listed):], []byte("/")) {
+			return &items[i]
+		}
+	}
+	return nil
+}

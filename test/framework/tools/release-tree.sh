@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Prints the path of a directory with the files of a commit, after extracting them under
+# ${XDG_CACHE_HOME:-~/.cache}/kvd unless they are there. The default is the newest commit in
+# .ci/releases. All callers share the directory, so they must not change its source files.
+#
+#   release-tree.sh [COMMIT]
+set -euo pipefail
+cd "$(dirname "$0")/../../.."
+
+name=${1:-$(tail -n 1 .ci/releases)}
+if ! commit=$(git rev-parse --quiet --verify "$name^{commit}"); then
+	echo "failed to find commit $name; if this clone is shallow, run git fetch --unshallow" >&2
+	exit 1
+fi
+
+tree=${XDG_CACHE_HOME:-$HOME/.cache}/kvd/releases/$commit
+if [ ! -d "$tree" ]; then
+	mkdir -p "${tree%/*}"
+	partial=$(mktemp -d "$tree.XXXXXX")
+	trap 'rm -rf "$partial"' EXIT
+	git archive "$commit" | tar -x -C "$partial"
+	chmod 755 "$partial"
+	# The rename fails if another caller has finished first.
+	mv -T "$partial" "$tree" 2>/dev/null || [ -d "$tree" ]
+fi
+echo "$tree"
