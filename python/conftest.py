@@ -37,6 +37,11 @@ def pytest_configure(config):
         os.setpgrp()
 
 
+def pytest_unconfigure():
+    """Exit without asking the clusters, which have stopped, about the uploads of fsspec."""
+    os.environ["KVD_WAIT_FOR_UPLOADS"] = "0"
+
+
 def pytest_addoption(parser):
     parser.addoption("--shard", default="1of1", metavar="KofN", help="run one of N test shards")
 

@@ -13,12 +13,48 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 PROGRAMS = ["kvd-agent", "kvd"]  # the second serves URLs if there is no cluster
 # These are the Makefile's flags, so that neither compiles again what the other has.
 GOFLAGS = "-trimpath -tags=pebblegozstd"
+REPOSITORY = Path(__file__).resolve().parent.parent
+GO = os.environ.get("GO", "go")
 
 
-def package_version():
-    """Return the version of `make release`, in which what git adds to a tag is a local version."""
-    release = os.environ.get("RELEASE_VERSION", "0.0.0")
-    return re.sub(r"-(?=\d+-g|g|dirty)", "+", release, count=1)
+def check_tools() -> None:
+    if sys.platform != "linux":
+        sys.exit("the kvd package requires Linux")
+    if not (REPOSITORY / "go.mod").exists():
+        sys.exit("kvd must be built in a clone of its repository: pip wheel ./python")
+    if not shutil.which(GO):
+        sys.exit("building kvd requires Go (https://go.dev/dl); installing a wheel does not")
+
+
+def build_version() -> tuple[str, str]:
+    """Return the version and the commit of `make release`, or else those that Go finds in git."""
+    if release := os.environ.get("RELEASE_VERSION"):
+        return release, os.environ.get("COMMIT", "unknown")
+    check_tools()
+    command = [GO, "run", "-trimpath", "-buildvcs=true", "./internal/tools/version"]
+    for_this_host = {**os.environ, "GOARCH": ""}
+    found = subprocess.run(command, cwd=REPOSITORY, env=for_this_host, stdout=subprocess.PIPE)
+    if found.returncode:  # git is missing, or refuses a clone that belongs to another user
+        return "dev", "unknown"
+    version, commit = found.stdout.decode().split()
+    return version, commit
+
+
+def python_version(version: str) -> str:
+    """Convert a version of `build_version` to Python's format (PEP 440), keeping their order."""
+    version = version.removeprefix("v")
+    if pseudo := re.fullmatch(r"(.+?)(-0\.|\.0\.|-)(\d{14})-(\w+)(\+dirty)?", version):
+        base, separator, time, commit, dirty = pseudo.groups()
+        after_prerelease = ".post0" if separator == ".0." else ""
+        return f"{base}{after_prerelease}.dev{time}+g{commit}{'.dirty' if dirty else ''}"
+    if not re.match(r"\d+\.", version):
+        return "0+" + version.replace("+", ".")
+    # What git describe adds to a tag becomes a local version.
+    return re.sub(r"-(?=\d+-g|g|dirty)", "+", version, count=1)
+
+
+def package_version() -> str:
+    return python_version(build_version()[0])
 
 
 def platform_tag(programs, goarch):
@@ -32,20 +68,12 @@ def platform_tag(programs, goarch):
 
 class AgentHook(BuildHookInterface):
     def initialize(self, version, build_data):
-        repository = Path(self.root).parent
-        go = os.environ.get("GO", "go")
-        if sys.platform != "linux":
-            sys.exit("the kvd package requires Linux")
-        if not (repository / "go.mod").exists():
-            sys.exit("kvd must be built in a clone of its repository: pip wheel ./python")
-        if not shutil.which(go):
-            sys.exit("building kvd requires Go (https://go.dev/dl); installing a wheel does not")
-
-        own_flags = subprocess.check_output([go, "env", "GOFLAGS"], text=True).strip()
+        check_tools()
+        own_flags = subprocess.check_output([GO, "env", "GOFLAGS"], text=True).strip()
         env = {**os.environ, "GOFLAGS": f"{own_flags} {GOFLAGS}"}
 
         def run(*command):
-            return subprocess.check_output(command, cwd=repository, env=env)
+            return subprocess.check_output(command, cwd=REPOSITORY, env=env)
 
         # A wheel may be for another architecture, so its programs stay out of the source tree.
         self.scratch = tempfile.TemporaryDirectory()
@@ -53,15 +81,15 @@ class AgentHook(BuildHookInterface):
         out = Path(self.root, "src/kvd") if editable else Path(self.scratch.name)
         notices = Path(self.scratch.name, "NOTICES")
         packages = [f"./cmd/{program}" for program in PROGRAMS]
-        ldflags = f"-ldflags=-s -w -X main.version={os.environ.get('RELEASE_VERSION', 'dev')}"
-        run(go, "build", "-buildvcs=false", ldflags, "-o", out, *packages)
+        ldflags = "-ldflags=-s -w -X main.version={} -X main.commit={}".format(*build_version())
+        run(GO, "build", "-buildvcs=false", ldflags, "-o", out, *packages)
         notices.write_bytes(run("internal/tools/notices.sh", *packages))
-        goarch = run(go, "env", "GOARCH").decode().strip()
+        goarch = run(GO, "env", "GOARCH").decode().strip()
 
         if not editable:
             build_data["force_include"].update({str(out / p): f"kvd/{p}" for p in PROGRAMS})
         build_data["extra_metadata"][str(notices)] = "NOTICES"
-        build_data["extra_metadata"][str(repository / "LICENSE")] = "LICENSE"
+        build_data["extra_metadata"][str(REPOSITORY / "LICENSE")] = "LICENSE"
         tag = platform_tag([out / program for program in PROGRAMS], goarch)
         build_data.update(pure_python=False, tag=f"py3-none-{tag}")
 

@@ -194,7 +194,7 @@ def test_files_of_other_writers_are_compared(writer, minio, cluster, kvd_s3, tmp
     assert job.record_objects()
 
 
-@pytest.mark.parametrize("cutoff", ["8M", "0"])
+@pytest.mark.parametrize("cutoff", ["200M", "8M", "0"])
 def test_hashes_reach_the_origin(cutoff, minio, cluster, kvd_s3, tmp_path):
     """Once the cluster has forgotten a file, clients have only what the origin says about it."""
     job = Job(tmp_path, kvd_s3, "cached")
@@ -203,6 +203,38 @@ def test_hashes_reach_the_origin(cutoff, minio, cluster, kvd_s3, tmp_path):
     job.endpoint = minio
     job.bucket = "origin"
     assert job.rclone("check") == (0, ["4 matching files"])
+
+
+@contextlib.contextmanager
+def endpoint_of_a_new_cluster(origin, store):
+    """Yield the URL of a kvd-s3 whose bucket "files" has an origin, and flush that at the end."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("KVD_ENDPOINTS", "")  # so that the variable is restored
+        with dev_cluster("--nodes=1", "--memory=512MiB", f"--store={store}") as cluster:
+            cluster.kvctl("namespace", "create", "files", f"--origin={origin}", "--writable")
+            options = {"stdout": subprocess.PIPE, "stop": signal.SIGTERM}
+            with running(BIN / "kvd-s3", "--listen=127.0.0.1:0", **options) as process:
+                yield re.search(r"AWS_ENDPOINT_URL=(\S+)", process.stdout.readline())[1]
+            cluster.kvctl("-n", "files", "flush")
+
+
+# The first cutoff is rclone's default, with which each file is one PUT.
+@pytest.mark.parametrize("cutoff", ["200M", "8M"])
+@pytest.mark.parametrize("scheme", ["s3", "file"])
+def test_hashes_outlast_the_cluster(scheme, cutoff, minio, tmp_path):
+    origin = store = f"file://{tmp_path}/origin"
+    (tmp_path / "origin").mkdir()
+    if scheme == "s3":
+        origin = f"s3://reference/{uuid.uuid4().hex}"
+        store = f"s3://reference?endpoint={minio}"
+    with endpoint_of_a_new_cluster(origin, store) as endpoint:
+        job = Job(tmp_path, endpoint, "files")
+        assert job.rclone("sync", "--checksum", cutoff=cutoff)[0] == 0
+    with endpoint_of_a_new_cluster(origin, store) as job.endpoint:
+        assert job.rclone("check") == (0, ["4 matching files"])
+        job.change_one_byte()
+        assert job.rclone("sync", "--checksum", cutoff=cutoff)[0] == 0
+        assert job.record_objects()
 
 
 def test_append_drops_the_hash_in_the_metadata(minio, cluster, kvd_s3, tmp_path):

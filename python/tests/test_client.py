@@ -257,6 +257,8 @@ def test_unfinished_writes_change_nothing(client, key):
         file.write(bytes(5 << 20))
         raise ZeroDivisionError
     client.open(key, "wb").write(b"never closed")
+    with pytest.raises(kvd.InvalidError, match="never closed"):
+        client.open(key, "wb")
     with pytest.raises(kvd.ConflictError), client.open(key, "xb") as file:
         file.write(b"new")
     assert client.get(key) == b"old"

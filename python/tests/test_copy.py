@@ -126,3 +126,19 @@ def test_move_leaves_no_skipped_name_behind(cluster, store, key, source):
         fs.mv(f"n{key}/{source}", f"n{key}/done/", recursive=True)
     fs.mv(f"n{key}/other", f"n{key}/moved", recursive=True)
     assert fs.find(f"n{key}") == [f"n{key}/moved/model", f"n{key}/run/model"]
+
+
+def test_recursive_copies_omit_no_name_unless_told(cluster, store, key, tmp_path):
+    write_files(store / key, {"run/model": b"weights", "run/logs/Icon\r": b""})
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin=file://{store}/{key}", "--writable")
+    fs = fsspec.filesystem("kvd")
+    revision = kvd.Client(f"n{key}").at().revision
+    for transfer, source, target in (
+        (fs.get, f"n{key}/run", f"{tmp_path}/live"),
+        (fs.get, f"n{key}@{revision}/run", f"{tmp_path}/fixed"),
+        (fs.copy, f"n{key}/run", f"n{key}/copy"),
+    ):
+        with pytest.raises(kvd.InvalidError, match=r"Icon.*skip_invalid"):
+            transfer(source, target, recursive=True)
+        transfer(source, target, recursive=True, skip_invalid=True)
+    assert (tmp_path / "live/model").read_bytes() == fs.cat(f"n{key}/copy/model") == b"weights"

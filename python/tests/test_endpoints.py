@@ -14,7 +14,7 @@ def url(writable_s3, key):
     return f"{writable_s3.url.partition('?')[0].rstrip('/')}/{key}"
 
 
-def test_another_service_is_not_changed(cluster, url, writable_s3, monkeypatch, caplog):
+def test_another_service_is_refused(cluster, url, writable_s3, monkeypatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL", writable_s3.endpoint)
     with kvd.Client(url, writable=True) as writer:
         writer.put("model", b"weights")
@@ -26,12 +26,12 @@ def test_another_service_is_not_changed(cluster, url, writable_s3, monkeypatch, 
         refused = subprocess.run(command, capture_output=True, text=True, check=False)
         assert refused.returncode != 0
         assert "elsewhere:9000" in refused.stderr
-        with kvd.Client(url) as reader:
-            assert reader.get("model") == b"weights"
-        assert "elsewhere:9000" in caplog.text
+        with pytest.raises(kvd.InvalidError, match="KVD_USE_CLUSTER_STORE=1"):
+            kvd.Client(url)
 
     monkeypatch.setenv("KVD_USE_CLUSTER_STORE", "1")
     with kvd.Client(url, writable=True) as writer:
+        assert writer.get("model") == b"weights"
         writer.delete("model")
 
 

@@ -220,8 +220,8 @@ file.write(b"value")
         assert fs.cat(fs_path) == b"value"
 
     def test_file_in_a_reference_cycle(self, fs, fs_path, client, key):
-        fs.pipe(fs_path, b"old")
-        cycle = [client.open(key), fs.open(fs_path, "wb")]
+        client.put(f"{key}.old", b"old")
+        cycle = [client.open(f"{key}.old"), fs.open(fs_path, "wb")]
         cycle[1].write(b"new")
         cycle.append(cycle)
         del cycle

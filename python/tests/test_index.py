@@ -40,7 +40,8 @@ def test_hosts_share_the_work_and_repeat_none(origin, key, write, index):
 
     files = (origin / f"{key}-index/offsets").iterdir()  # they are in the origin, not only cached
     offsets = sorted(array.array("q", file.read_bytes()).tolist() for file in files)
-    assert offsets == [[0], [0, 2, 10, 11, 0], [0, 2048, 4096, len(GOOD), 0]]
+    assert offsets[:3] == [[], [], []]  # the files' stamps
+    assert offsets[3:] == [[0], [0, 2, 10, 11, 0], [0, 2048, 4096, len(GOOD), 0]]
 
 
 def test_bad_files_are_named_and_the_others_indexed(write, index):

@@ -29,7 +29,7 @@ def remote(cluster, writable_s3, key):
     cluster.kvctl("namespace", "create", f"n{key}", f"--origin=s3://writable/{key}", "--writable")
     with kvd.Client(f"n{key}", timeout=3) as client:
         yield client
-    writable_s3.set_faults()
+        writable_s3.set_faults()  # closing waits for the uploads
 
 
 def test_flush(runs, store, key):
@@ -125,11 +125,11 @@ def block(client, file):
 
 def test_front_ends_declare_directories(cluster, runs, store, key):
     root = f"file://{store}/{key}"
-    with kvd.Client(f"{root}/stuck", writable=True) as stuck:
-        block(stuck, store / key / "stuck/taken")
-        stuck.put("taken", b"x")
-        with pytest.raises(kvd.OriginConflictError):
-            stuck.flush()
+    stuck = kvd.Client(f"{root}/stuck", writable=True)
+    block(stuck, store / key / "stuck/taken")
+    stuck.put("taken", b"x")
+    with pytest.raises(kvd.OriginConflictError):
+        stuck.close()
 
     with kvd.Client(f"{root}/client", writable=True) as client:
         client.put("step/model", b"x")
@@ -174,10 +174,12 @@ def test_clients_move_into_a_new_namespace(cluster, write, store, key):
     assert earlier.cat_file(f"{url}/data") == b"sample"
     with kvd.Client(url), kvd.Client(f"{url}/runs") as inside:
         cluster.kvctl("namespace", "create", f"n{key}", f"--origin={url}/runs", "--writable")
-        with kvd.Client(f"n{key}") as runs:
-            block(runs, store / key / "runs/taken")
-            runs.put("taken", b"blocks the uploads")
-            runs.put("latest", b"200")
+        runs = kvd.Client(f"n{key}")
+        block(runs, store / key / "runs/taken")
+        runs.put("taken", b"blocks the uploads")
+        runs.put("latest", b"200")
+        with pytest.raises(kvd.OriginConflictError):
+            runs.close()
         with kvd.Client(f"{url}/runs") as client:
             assert client.get("latest") == b"200"
         eventually(lambda: inside.get("latest") == b"200", kvd.Error)

@@ -19,6 +19,7 @@ _STORE_VARIABLES = (  # see internal/base/storeenv
     "AWS_ENDPOINT_URL_S3",
     "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS",
     "AWS_PROFILE",
+    "AWS_SHARED_CREDENTIALS_FILE",
     "AZURE_STORAGE_ACCOUNT",
     "AZURE_STORAGE_ACCOUNT_NAME",
     "AZURE_STORAGE_CONNECTION_STRING",
@@ -32,8 +33,9 @@ _STORE_VARIABLES = (  # see internal/base/storeenv
 def store_variables() -> str:
     """Encode the variables that say at which service this process expects a bucket."""
     variables = {name: os.getenv(name) for name in _STORE_VARIABLES}
-    if path := variables["AWS_CONFIG_FILE"]:  # the agent has another working directory
-        variables["AWS_CONFIG_FILE"] = os.path.abspath(os.path.expanduser(path))
+    for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"):
+        if path := variables[name]:  # the agent has another working directory and environment
+            variables[name] = os.path.abspath(os.path.expanduser(os.path.expandvars(path)))
     return "\0".join(f"{name}={value}" for name, value in variables.items() if value)
 
 

@@ -12,8 +12,9 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
+from . import _unclosed, _uploads
 from ._batch import RAISE, Fetcher, batched, mutate, put_batch
-from ._compute import ComputeCache
+from ._compute import ComputeCache, compute_values
 from ._connection import MAX_KEYS, Connection, Op, Pool, Scope
 from ._errors import (
     AgentError,
@@ -173,7 +174,7 @@ class Client:
             "cluster_id": cluster_id,
             "token": token,
             "token_file": _absolute(token_file),
-            "tls": os.getenv("KVD_TLS") == "1" if tls is None else tls,
+            "tls": tls,
             "ca": _absolute(ca or os.getenv("KVD_CA")),
             "cert": _absolute(cert or os.getenv("KVD_CERT")),
             "key": _absolute(key or os.getenv("KVD_KEY")),
@@ -196,12 +197,14 @@ class Client:
             "allow_plaintext_token": allow_plaintext_token,
             "allow_plaintext_reads": allow_plaintext_reads,
             "timeline": _timeline,
+            "kvd_tls": os.getenv("KVD_TLS") if tls is None else None,  # which the agent parses
         }
         flags = ("tls", "require_", "allow_", "await_", "writable", "local")
         for name, value in settings.items():
             kind = bool if name.startswith(flags) else str
             if name != "timeout" and not isinstance(value, kind | None):
                 raise TypeError(f"{name} must be {kind.__name__}, not {type(value).__name__}")
+        _uploads.is_wait_enabled()  # to report a mistyped value before the job has run
         self.namespace = namespace
         self._scope = Scope(0 if consistency is None else encode_consistency(consistency))
         self._is_view = False
@@ -223,15 +226,36 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:
+            self.close()
+        else:  # if the program survives the exception, it waits for the uploads when it exits
+            self._disconnect()
 
     def close(self) -> None:
-        """Release all of the client's locks and connections.
+        """Wait until the bucket has the client's writes, and release its locks and connections.
 
-        Memory views that the client has returned stay valid, and so do pickled copies of the
-        client.
+        The wait covers the writes and deletes that this process has made through the client, and
+        logs its progress. A process that exits normally waits in the same way for the clients that
+        it has not closed, and exits with status 1 if the wait fails. Neither waits in a data
+        loader's worker, or if the environment has KVD_WAIT_FOR_UPLOADS=0. Any other daemonic
+        process, such as a worker of `multiprocessing.Pool`, waits in each write instead.
+
+        The client is closed even if the call raises or is interrupted, and the cluster then keeps
+        uploading. Memory views that the client has returned stay valid, and so do pickled copies
+        of the client.
+
+        Raises:
+            UnavailableError: The uploads have made no progress for two minutes. The other errors
+                are the same as for `flush`.
         """
+        try:
+            if not self._is_view:
+                _uploads.wait_for_client(self._pool)
+        finally:
+            self._disconnect()
+
+    def _disconnect(self) -> None:
         if not self._is_view:
             self._computed.close()
             self._pool.close()
@@ -300,28 +324,23 @@ class Client:
                 order and without duplicates. It must not change the list, and must return or yield
                 one value for each key. A returned array or tensor counts as the list of its rows,
                 so a tensor of shape (3, 512) gives three keys one value of shape (512,) each.
+                To cache several results of a model, such as embeddings and a mask, return a list
+                with one dictionary for each key.
             device: The PyTorch device of the returned tensors.
 
         Raises:
             DeniedError, UnknownNamespaceError: As for `get` and `put`.
-            TypeError, InvalidError: `compute` returned the wrong number of values, or a value that
-                cannot be encoded. In these cases, and if `compute` raises an exception, nothing is
-                stored.
+            TypeError, InvalidError: `compute` changed its list, or returned the wrong number of
+                values, a tuple of batches, or a value that cannot be encoded. In these cases, and
+                if `compute` raises an exception, nothing is stored.
             FormatError: A key has a value that this method did not store.
         """
         if isinstance(keys, str | bytes):
             raise TypeError("keys must be an iterable of keys, not a single key")
         given = list(keys)
 
-        def compute_at(positions: builtins.list[int]) -> Iterable[object]:
-            missing = [given[position] for position in positions]
-            argument = missing.copy()
-            values = compute(argument)
-            if argument != missing:  # the values would be stored under the wrong keys
-                raise InvalidError(
-                    "compute has changed its list of keys; return the values in the given order"
-                )
-            return values
+        def compute_at(positions: builtins.list[int]) -> Iterator[object]:
+            return compute_values(compute, [given[position] for position in positions])
 
         encoded = [_encode_new_key(key) for key in given]
         return self._computed.get_or_compute(self._scope, encoded, compute_at, device)
@@ -378,9 +397,9 @@ class Client:
         """Store the values of `keys` back to back in `out`, and return their sizes in bytes.
 
         For example, values of 3 and 5 bytes fill the first 8 bytes of `out`, and the result is `[3,
-        5]`. Values may have any size, and are checked for corruption. If `out` is a tensor from
-        `kvd.torch.empty` or a view of such a tensor, the values are read directly into it. Any
-        other memory costs one copy.
+        5]`. Values are checked for corruption. If `out` is a tensor from `kvd.torch.empty` or a
+        view of such a tensor, the values are read directly into it. Any other memory costs one
+        copy.
 
         Nothing writes to `out` after the call has ended. An interrupted call therefore first waits
         until the agent, which is the helper process that performs the reads, has stopped writing or
@@ -471,9 +490,9 @@ class Client:
 
         Args:
             key: The key to write.
-            value: A buffer of any size, such as `bytes` or a NumPy array, or a PyTorch tensor on
-                the CPU. Only the elements are stored, in C order, without their shape or type. For
-                example, a float32 array of shape (2, 3) is read back as 24 bytes.
+            value: A buffer of up to 5 TiB, such as `bytes` or a NumPy array, or a PyTorch tensor
+                on the CPU. Only the elements are stored, in C order, without their shape or type.
+                For example, a float32 array of shape (2, 3) is read back as 24 bytes.
             ttl: Seconds until the value expires. The default is the namespace's TTL.
             if_absent: Write only if the key does not exist.
             if_version: Write only if the key has this version.
@@ -735,7 +754,7 @@ class Client:
         content_type: str | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> Reader | Writer:
-        """Open `key` as a binary file, to stream a value of any size in bounded memory.
+        """Open `key` as a binary file, to stream a value of up to 5 TiB in bounded memory.
 
         The modes are:
 
@@ -750,7 +769,10 @@ class Client:
         """
         if mode in ("wb", "xb", "ab"):
             options = write_options(ttl, mode == "xb", if_version, content_type, metadata)
-            return Writer(self._pool, _encode_new_key(key), options, append=mode == "ab")
+            _unclosed.raise_if_any()
+            writer = Writer(self._pool, _encode_new_key(key), options, append=mode == "ab")
+            _unclosed.watch(writer)
+            return writer
         if mode != "rb":
             raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
         if (ttl, if_version, content_type, metadata) != (None, None, None, None):
@@ -789,9 +811,13 @@ class Client:
             FencedError: Writes may have been lost since this client was opened.
         """
         args = {} if timeout is None else {"wait": encode_duration("timeout", timeout)}
-        for _, trailer in self._pool.stream(Op.FLUSH, [encode_key(prefix)], args, Scope()):
-            if progress and "result" in trailer:
-                progress(Backlog(**trailer["result"]))
+        _unclosed.raise_if_any()
+        own = _uploads.unflushed(self._pool)
+        for left in self._pool.flush(encode_key(prefix), args):
+            if progress:
+                progress(Backlog(**left))
+        if not prefix:
+            _uploads.forget(self._pool, own)
 
     @property
     def revision(self) -> str | None:
@@ -1069,9 +1095,9 @@ def _name_for_agent(revision: StrPath) -> str:
 
 def _file_name(file: StrPath) -> str:
     name = os.fspath(file)
-    return name if "://" in name else os.path.abspath(name)
+    # The agent expands a leading ~, but has a different working directory.
+    return name if "://" in name or re.match(r"~[\w.-]*/", name) else os.path.abspath(name)
 
 
 def _absolute(path: StrPath | None) -> str | None:
-    """Make `path` absolute, because the agent has a different working directory."""
-    return os.path.abspath(path) if path else None
+    return _file_name(path) if path else None

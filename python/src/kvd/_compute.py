@@ -12,7 +12,7 @@ import functools
 import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 from ._batch import Fetcher, batched, put_batch
 from ._breaker import OUTAGE_ERRORS, Breaker, SharedNumbers
@@ -21,6 +21,8 @@ from ._encoding import decode, encode
 from ._errors import ConflictError, Error, ExhaustedError, InvalidError
 from ._log import counted, log
 from ._types import decode_key, write_options
+
+K = TypeVar("K")
 
 STALL_SECONDS = 5.0
 """The `StallLimit` of a call. It exceeds the time in which a value on a silent host misses."""
@@ -223,12 +225,39 @@ def _size_of(pair: _Pair) -> int:
     return len(pair[1])
 
 
-def _encode_all(keys: list[bytes], values: Iterable[object]) -> list[_Pair]:
-    """Pair the keys with the encoded results of `compute`."""
-    if isinstance(values, Mapping | bytes | str) or not isinstance(values, Iterable):
+def compute_values(
+    compute: Callable[[list[K]], Iterable[object]], keys: list[K]
+) -> Iterator[object]:
+    """Yield the results of a user's function, or raise if they may not match the keys."""
+    argument = keys.copy()
+    values = compute(argument)
+    is_unordered = isinstance(values, Mapping | set | frozenset)
+    if is_unordered or isinstance(values, bytes | str) or not isinstance(values, Iterable):
         raise TypeError(
             f"compute must return one value for each key, as a list, not {type(values).__name__}"
         )
+    if isinstance(values, tuple) and _are_batches(values, len(keys)):
+        raise InvalidError(
+            "compute returned a tuple of different arrays that each have a row for every key; "
+            "return a list with one value for each key, such as a dictionary of that key's rows"
+        )
+    yield from values
+    if argument != keys:  # a generator can change the list until it ends
+        raise InvalidError(
+            "compute has changed its list of keys; return the values in the given order"
+        )
+
+
+def _are_batches(items: tuple[Any, ...], rows: int) -> bool:
+    """Report whether a tuple is like `(embeddings, mask)`, and not like the rows of one array."""
+    if not all(tuple(getattr(item, "shape", ()))[:1] == (rows,) for item in items):
+        return False
+    kinds = {(type(item), tuple(item.shape), getattr(item, "dtype", None)) for item in items}
+    return len(kinds) > 1
+
+
+def _encode_all(keys: list[bytes], values: Iterable[object]) -> list[_Pair]:
+    """Pair the keys with the encoded results of `compute`."""
     remaining = iter(values)
     pairs = []
     # Each value is encoded before the next is taken, because a generator may reuse its buffer.

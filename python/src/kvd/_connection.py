@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from typing import Any, NamedTuple, TypeVar
 
-from . import _agent
+from . import _agent, _uploads
 from ._buffer import SharedBuffer
 from ._compat import AGENT_PROTOCOL
 from ._errors import (
@@ -163,6 +163,8 @@ class Connection:
     ready = False
     """Whether a request may be sent. It stays false after an interrupted call, so that a late
     response can never be mistaken for that of another request."""
+    unflushed = 0
+    """The version of a change that awaits upload, until the connection returns to its pool."""
 
     def __init__(self, timeout_ns: int, environment: str | None = None) -> None:
         self._environment = environment  # see _agent.connect
@@ -213,7 +215,9 @@ class Connection:
         """Like `call`, for a request that must not be repeated once it has been sent."""
         try:
             self.send(op, fields, args, slot=slot)
-            return self._receive_outcome()
+            body, trailer = self._receive_outcome()
+            self.unflushed = trailer.get("unflushed", 0)
+            return body, trailer
         except BaseException as error:
             if not self.ready and not isinstance(error, Error):
                 self._await_abandoned()
@@ -520,6 +524,24 @@ class Pool:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, local=threading.local(), _store_variables=_agent.store_variables())
 
+    def clone(self) -> Pool:
+        """Return a pool of the same client that outlives this one.
+
+        It keeps the client open in the agent, so that the cluster does not drop the namespace as
+        idle, but it holds none of this pool's buffers.
+        """
+        clone = object.__new__(Pool)  # copy.copy fails while the interpreter shuts down
+        clone.__setstate__(self.__getstate__())
+        clone._store_variables = self._store_variables
+        clone._anchor = self._anchor
+        clone._closed = False
+        return clone
+
+    @property
+    def settings_key(self) -> str:
+        """A string that is equal for the clients of one URL, token and timeline."""
+        return repr(self._settings)
+
     @property
     def has_connected(self) -> bool:
         return bool(self._hello)
@@ -604,6 +626,12 @@ class Pool:
             self.release(connection)
         yield part
 
+    def flush(self, prefix: bytes, args: dict[str, int]) -> Iterator[dict[str, Any]]:
+        """Wait for uploads, and meanwhile yield the fields of each `Backlog`."""
+        for _, trailer in self.stream(Op.FLUSH, [prefix], args, Scope()):
+            if "result" in trailer:
+                yield trailer["result"]
+
     @property
     def timeline(self) -> str:
         """The history of writes that the client has seen. It is empty unless it can be fenced."""
@@ -619,10 +647,14 @@ class Pool:
             connection.close()
 
     def release(self, connection: Connection) -> None:
+        unflushed = connection.unflushed
+        connection.unflushed = 0
         if connection.ready and not self._closed and len(self._idle) < _MAX_IDLE:
             self._idle.append(connection)
         else:
             connection.close()
+        if unflushed:
+            _uploads.add(self, unflushed)
 
     def close(self) -> None:
         self._closed = True
@@ -653,7 +685,8 @@ class Pool:
         return self._connect()
 
     def _connect(self) -> Connection:
-        name = f"{os.path.basename(sys.argv[0]) or 'python'}@{socket.gethostname()}:{os.getpid()}"
+        program = os.path.basename(sys.argv[0]) if sys.argv else ""  # it is None during shutdown
+        name = f"{program or 'python'}@{socket.gethostname()}:{os.getpid()}"
         settings = {**self._settings, "store_variables": self._store_variables}
         hello = {"protocol": AGENT_PROTOCOL, "settings": settings, "name": name}
         hello["owner"] = f"{self._id}/{os.getpid()}"

@@ -134,7 +134,11 @@ class OriginArchivedError(OriginError):
 
 
 class OriginConflictError(OriginError):
-    """Another program changed a key that is waiting to be uploaded. See `kvctl resolve`."""
+    """Another program changed a key that is waiting to be uploaded. See `kvctl resolve`.
+
+    Without a cluster, it means that another program changed the key while a large file was being
+    sent. The file has to be written again.
+    """
 
 
 class OriginFullError(OriginError):

@@ -1,4 +1,4 @@
-"""File objects that stream values of any size.
+"""File objects that stream values of up to 5 TiB.
 
 Data passes to and from the agent in blocks. A shared buffer has room for two, so that this process
 can copy one while the agent transfers the other.
@@ -9,12 +9,15 @@ from __future__ import annotations
 import contextlib
 import errno
 import io
+import opcode
 import operator
 import os
+import queue
 import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from . import _unclosed
 from ._buffer import SharedBuffer
 from ._connection import Connection, Op, Pool, Scope, new_handle
 from ._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
@@ -29,6 +32,7 @@ if TYPE_CHECKING:
 _READ_BLOCK = 8 << 20
 _MIN_READ = 4 << 10
 _WRITE_BLOCK = 1 << 20
+_END_OF_INPUT = StopIteration, StopAsyncIteration, EOFError, queue.Empty
 
 
 def describe(connection: Connection, op: int, key: bytes, scope: Scope, args: object = 0) -> Info:
@@ -175,6 +179,24 @@ class Reader(io.BufferedReader):
         return super().readinto(buffer)
 
 
+def _exceptions_in_progress() -> list[BaseException]:
+    """Return the exception that this thread is handling, and those that it has interrupted."""
+    errors: list[BaseException] = []
+    error = sys.exc_info()[1]
+    while error is not None and not any(error is each for each in errors):
+        errors.append(error)
+        error = error.__context__
+    return errors
+
+
+def _is_leaving_with_block(error: BaseException) -> bool:
+    """Report whether a `with` statement is handling an exception, and not `except` or `finally`."""
+    if not error.__traceback__:
+        return False
+    frame = error.__traceback__.tb_frame
+    return frame.f_code.co_code[frame.f_lasti] == opcode.opmap["WITH_EXCEPT_START"]
+
+
 if TYPE_CHECKING:
     # Functions such as torch.save are annotated to take an IO[bytes]. Type checkers accept only its
     # subclasses, to which their stubs add the standard library's files in this way.
@@ -189,8 +211,14 @@ class Writer(_BinaryFile):
     """A binary file that replaces a value atomically when it is closed. See `Client.open`.
 
     The key is left unchanged if a write fails, if the `with` block raises an exception, or if the
-    file is never closed. Writes are buffered, so the failure of one write may be raised by a later
-    write or by `close`.
+    file is never closed. The same holds if the file is closed during an exception that began after
+    it was opened, as by a `finally` clause, unless the file appends or an `except` block has caught
+    `StopIteration`. Writes are buffered, so the failure of one write may be raised by a later write
+    or by `close`.
+
+    A file that is neither closed nor aborted is an error. Once the file has been garbage-collected,
+    the next `Client.flush`, or `Client.open` for writing, raises `InvalidError` unless it is called
+    in an `except` block. Otherwise the process exits with status 1.
     """
 
     version = 0
@@ -199,15 +227,18 @@ class Writer(_BinaryFile):
     _connection: Connection | None = None  # None once committed or aborted
     _buffer: SharedBuffer | None = None
     _slot = 0
+    _is_abandoned = False  # whether a finalizer closes the file, instead of the program
 
     def __init__(
         self, pool: Pool, key: bytes, options: dict[str, Any], append: bool = False
     ) -> None:
         self.name = decode_key(key)
         self._pool = pool
+        self._pid = os.getpid()
         self._start = 0  # of the block that is being filled, in the shared buffer
         self._pending = 0  # bytes in that block
         self._error: BaseException | None = None
+        self._earlier_exceptions = _exceptions_in_progress()
         self.mode = "ab" if append else "wb"
         op = Op.APPEND if append else Op.CREATE
         self._connection, (_, trailer) = pool.begin(Connection.call, op, [key], options)
@@ -238,6 +269,7 @@ class Writer(_BinaryFile):
 
     def close(self) -> None:
         """Commit the value. The errors are the same as for `Client.put`."""
+        self._discard_if_incomplete()
         if not self.closed:
             self._commit()
 
@@ -245,6 +277,7 @@ class Writer(_BinaryFile):
         """Close the file and discard its contents, unless they are already committed."""
         connection, self._connection = self._connection, None
         self._buffer = None
+        self._earlier_exceptions = []
         if connection:
             connection.close()
         super().close()
@@ -257,9 +290,54 @@ class Writer(_BinaryFile):
 
     def __del__(self) -> None:
         # Do not close the file as the base class would: closing blocks and commits incomplete data.
-        if self._connection and not self._connection.closed:
-            log.warning("discarding %r: the file was not closed", self.name)
+        self._discard_unclosed()
+
+    @property
+    def usable(self) -> bool:
+        """Whether this process can still commit the file."""
+        return self._connection is not None and not self._connection.closed
+
+    def _dealloc_warn(self, source: object) -> None:
+        """Note that a wrapper closes the file only because the wrapper is being finalized.
+
+        The wrappers of module `io` call this so that a local file can raise `ResourceWarning`.
+        """
+        self._is_abandoned = True
+
+    def _discard_if_incomplete(self) -> None:
+        """Abort a file that is about to be closed, if it may be only a part of a save."""
+        if self._is_abandoned:
+            self._discard_unclosed()
+            return
+        error = sys.exc_info()[1]
+        if self.closed or self.mode == "ab" or error is None:
+            return
+        if any(error is earlier for earlier in self._earlier_exceptions):
+            return
+        name = type(error).__name__
+        may_be_complete = isinstance(error, _END_OF_INPUT) and not _is_leaving_with_block(error)
+        if may_be_complete and isinstance(error, StopIteration | StopAsyncIteration):
+            return
         self.abort()
+        if may_be_complete:
+            # A truncated gzip file raises EOFError too, and a stalled producer causes Empty.
+            _unclosed.report(
+                f"discarded {self.name!r}: it was closed during {name}, so it may be incomplete; "
+                "close it after the except block, or call abort"
+            )
+        else:
+            log.warning("discarding %r: it was closed during %s", self.name, name)
+
+    def _discard_unclosed(self) -> None:
+        """Abort a file that the program has not closed, and report the loss."""
+        # Not `usable`, since the file is also lost if its client has been closed first.
+        is_lost = self._connection is not None and not self._error and self._pid == os.getpid()
+        self.abort()
+        if is_lost:
+            _unclosed.report(
+                f"discarded {self.name!r}: the file was never closed, so it may be incomplete; "
+                "write it in a with block, or call close or abort"
+            )
 
     def _send_pending(self, connection: Connection) -> None:
         """Pass the current block to the agent, and switch to the other one."""

@@ -13,6 +13,7 @@ that does, and its index describes that copy. The index of a Parquet file ends w
     offsets/ID-SAMPLES                             the index of a file that is read in place
     offsets/ID.rows                                a copy
     offsets/ID-SAMPLES-SIZE-SCHEMA_SIZE-SCHEMA_ID  the index of a copy that has SIZE bytes
+    offsets/ID--STAMP                              empty; the index fits this stamp (see _stamps.py)
 
 An ID is a hash, followed by `.v` and the version of the format. Jobs with different versions of kvd
 can therefore share a directory of indexes.
@@ -23,11 +24,15 @@ whatever the order in which the objects have reached the bucket.
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import io
 import json
 import re
 import zlib
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import Any, BinaryIO, NamedTuple
 
 from . import _tar
@@ -50,6 +55,7 @@ _PARQUET_MAGIC = b"PAR1"
 _JSON_PADDING = b" \t\r\n\xef\xbb\xbf"
 # The first line of one JSON value that spans many, such as an array with an item on each line.
 _JSON_DOCUMENT = re.compile(rb"\[|\{|\[ *\{|\[ *\{.*,")
+MAX_LINE_SIZE = 256 << 20
 MAGIC_SIZE = 4096
 """The bytes at the start of a file by which compression and headers are recognized."""
 _INDEX_NAME = re.compile(
@@ -87,7 +93,8 @@ def parse_json(line: bytes) -> Any:
     """
     text = line.strip(_JSON_PADDING)
     try:
-        return json.loads(text)
+        # Given bytes, json.loads would take some lines for UTF-16.
+        return json.loads(text.decode("utf-8", "surrogatepass"))
     except (ValueError, RecursionError) as error:
         reason = getattr(error, "msg", error)
         if text and b"\n" not in text and line.endswith(b"\n"):
@@ -95,21 +102,33 @@ def parse_json(line: bytes) -> Any:
         raise ValueError(reason) from None
 
 
+def read_lines(file: BinaryIO | io.BufferedIOBase) -> Iterator[bytes]:
+    """Yield the lines of a file for `json_lines`, without holding all of one that is too long."""
+    return iter(functools.partial(file.readline, MAX_LINE_SIZE + 1), b"")
+
+
 def json_lines(lines: Iterable[bytes], allow_bad: bool) -> Iterator[tuple[bytes, int]]:
     """Yield each line that is not blank, and where it ends. Raise `ValueError` unless JSON.
 
-    `allow_bad` accepts any whole line, but not a truncated file, which may lack many.
+    `allow_bad` accepts a damaged line. It accepts neither a truncated file, which may lack many,
+    nor a file in another encoding, in which every row with an accent would be bad.
     """
     end = 0
     count = 0
     value = None
     for number, line in enumerate(lines, 1):
         end += len(line)
+        if len(line) > MAX_LINE_SIZE:
+            raise ValueError(
+                f"line {number} exceeds the limit of {MAX_LINE_SIZE >> 20} MiB; write each sample "
+                "on its own line"
+            )
         if not line.strip(_JSON_PADDING):
             continue
         try:
             value = parse_json(line)
         except BadSampleError:
+            _check_text(line, number, is_first=not count)
             if not count and _JSON_DOCUMENT.fullmatch(line.strip(_JSON_PADDING)):
                 raise ValueError(
                     "the file is JSON, not JSON Lines; write each sample on its own line, as "
@@ -121,6 +140,7 @@ def json_lines(lines: Iterable[bytes], allow_bad: bool) -> Iterator[tuple[bytes,
                     "and give the loader max_bad_samples"
                 ) from None
         except ValueError as error:
+            _check_text(line, number, is_first=not count)
             raise ValueError(f"line {number} is truncated: {error}") from None
         count += 1
         yield line, end
@@ -130,10 +150,36 @@ def json_lines(lines: Iterable[bytes], allow_bad: bool) -> Iterator[tuple[bytes,
         )
 
 
+def _check_text(line: bytes, number: int, is_first: bool) -> None:
+    """Raise `ValueError` if a line fails to parse because of how its whole file was saved."""
+    text = line.strip(_JSON_PADDING)
+    readable = text.decode(errors="replace")
+    # Later in a file, bytes that are neither UTF-8 nor JSON are more likely to be damage.
+    has_other_bytes = readable.encode() != text or b"\0" in text
+    if has_other_bytes and (is_first or _is_json(readable)):
+        raise ValueError(
+            f"the file is not UTF-8, as line {number} shows; convert it, for example with "
+            "iconv -f ENCODING -t UTF-8"
+        ) from None
+    first, separator, _ = readable.partition("\r")
+    if separator and is_first and _is_json(first):
+        raise ValueError(
+            "the file's lines end in carriage returns; convert them, as tr '\\r' '\\n' does"
+        ) from None
+
+
+def _is_json(text: str) -> bool:
+    try:
+        json.loads(text)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
 def scan_lines(file: BinaryIO, size: int, allow_bad: bool = False) -> Iterator[int]:
     """Yield the offsets of the samples. Each includes the blank lines before it."""
     start = 0
-    for _, end in json_lines(file, allow_bad):
+    for _, end in json_lines(read_lines(file), allow_bad):
         yield start
         start = end
 
@@ -192,7 +238,7 @@ def uncompressed_name(key: str) -> str:
 
 
 class Index(NamedTuple):
-    """What the name of a file's index says."""
+    """What a listing says about a file's index."""
 
     file: Info
     id: str
@@ -201,6 +247,8 @@ class Index(NamedTuple):
     """None if the file is read in place."""
     schema_size: int = 0
     schema_id: str = ""
+    written: datetime | None = None
+    stamps: frozenset[str] = frozenset()
 
     @property
     def key(self) -> str:
@@ -250,6 +298,15 @@ def copy_key(file_id: str) -> str:
     return f"{INDEX_PREFIX}{file_id}.rows"
 
 
+def stamp_key(file_id: str, stamp: str) -> str:
+    return f"{INDEX_PREFIX}{file_id}--{stamp}"
+
+
+def id_of(key: str) -> str:
+    """Return the ID in the name of an index, a copy or a stamp."""
+    return key.removeprefix(INDEX_PREFIX).partition("-")[0].removesuffix(".rows")
+
+
 def run_starts(size: int) -> range:
     """Return the offset of each run of a file of `size` bytes."""
     return range(0, size, RUN_SIZE)
@@ -258,14 +315,17 @@ def run_starts(size: int) -> range:
 def list_indexes(indexes: Client, by_id: Mapping[str, Info]) -> dict[str, Index]:
     """Return the indexes by file, omitting those that are incomplete or lack their copy."""
     copy_sizes: dict[str, int | None] = dict.fromkeys(map(copy_key, by_id))
+    stamps: dict[str, set[str]] = defaultdict(set)
     complete = []
     for item in indexes.list(INDEX_PREFIX):
         if item.key in copy_sizes:
             copy_sizes[item.key] = item.size
+        if stamp := item.key.partition("--")[2]:
+            stamps[id_of(item.key)].add(stamp)
         name = _INDEX_NAME.fullmatch(item.key)
         if not name or name[1] not in by_id:
             continue
-        index = Index(by_id[name[1]], name[1], samples=int(name[2]))
+        index = Index(by_id[name[1]], name[1], samples=int(name[2]), written=item.modified)
         if name[3]:
             index = index._replace(
                 copy_size=int(name[3]), schema_size=int(name[4]), schema_id=name[5]
@@ -273,7 +333,7 @@ def list_indexes(indexes: Client, by_id: Mapping[str, Info]) -> dict[str, Index]
         if item.size == index.schema_offset + index.schema_size:
             complete.append(index)
     return {
-        index.file.key: index
+        index.file.key: index._replace(stamps=frozenset(stamps[index.id]))
         for index in complete
         if index.copy_size == copy_sizes[copy_key(index.id)]
     }

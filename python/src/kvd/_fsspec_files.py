@@ -14,10 +14,12 @@ from fsspec.caching import BaseCache
 from fsspec.compression import compr
 from fsspec.spec import AbstractBufferedFile
 
+from . import _unclosed
 from ._client import Client
-from ._errors import ConflictError, InvalidError
-from ._files import Reader, Writer
-from ._types import encode_key
+from ._connection import Op, Scope
+from ._errors import ConflictError, Error, InvalidError, NotFoundError
+from ._files import Reader, Writer, describe
+from ._types import encode_consistency, encode_key
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -73,10 +75,13 @@ def _read_range(reader: Reader, start: int, end: int) -> bytes:
 class WriteFile(Writer):
     """A writer that can defer its commit to the end of an fsspec transaction.
 
-    Like every fsspec file, and unlike `Writer`, it is closed when it is garbage-collected.
+    Like every fsspec file, and unlike `Writer`, it is committed when it is garbage-collected. But
+    nothing tells a forgotten `close` from a save that has failed, so such a file never replaces
+    another. It is discarded instead, and module `_unclosed` reports that.
     """
 
     blocksize = COPY_BLOCK
+    autocommit = False  # until the constructor has finished
 
     def __init__(
         self,
@@ -93,25 +98,23 @@ class WriteFile(Writer):
         self.fs = fs
         self.path = fs._strip_protocol(f"{client.namespace}/{key}")
         self.full_name = fs.unstrip_protocol(self.path)
-        self.autocommit = autocommit
         self._exclusive = options["if_version"] == 0
         # Refer to the connection from outside the file. If both were garbage in one reference
         # cycle, the collector would close the connection before __del__ could commit.
         weakref.finalize(self, id, self._connection).atexit = False
+        if autocommit:
+            _unclosed.watch(self)
+        self.autocommit = autocommit
 
     @property
     def loc(self) -> int:
         return self.tell()
 
-    @property
-    def usable(self) -> bool:
-        """Whether this process can still commit the file."""
-        return self._connection is not None and self._connection.ready
-
     def flush(self, force: bool = False) -> None:
         """Do nothing. As in object stores, the contents are stored when the file is closed."""
 
     def close(self) -> None:
+        self._discard_if_incomplete()
         if self.autocommit and not self.closed:
             self.commit()
         io.BufferedIOBase.close(self)
@@ -128,13 +131,36 @@ class WriteFile(Writer):
     def discard(self) -> None:
         self.abort()
 
+    def _discard_unclosed(self) -> None:
+        """Abort a file that the program has not closed, unless it destroys no other value."""
+        if not self.usable or self.mode == "ab":
+            return
+        scope = Scope(encode_consistency("linearizable"), timeout_ns=self._pool.timeout_ns)
+        try:
+            self._pool.run(describe, Op.STAT, encode_key(self.name), scope, {})
+            reason = "it would replace an existing file"
+        except NotFoundError:
+            return
+        except Error as error:
+            reason = f"it might replace an existing file ({error})"
+        self.abort()
+        _unclosed.report(
+            f"discarded {self.name!r}: the file was never closed, so it may be incomplete, and "
+            f"{reason}; write it in a with block, or call close"
+        )
+
     def __reduce__(self) -> Any:
         raise InvalidError(f"cannot pickle {self.path!r}: it is open for writing")
 
     def __del__(self) -> None:
-        if self.usable and self.autocommit:
-            self.close()
-        self.abort()
+        self._is_abandoned = True
+        try:
+            if self.usable and self.autocommit:
+                self.close()
+        except Exception as error:  # which Python would ignore
+            _unclosed.report(f"failed to store {self.path!r}, which was never closed: {error}")
+        finally:
+            self.abort()
 
 
 class CompressedFile(io.BufferedIOBase):
@@ -153,9 +179,12 @@ class CompressedFile(io.BufferedIOBase):
         return int(self._stream.write(data))
 
     def close(self) -> None:
+        if self.closed:
+            return
         super().close()
-        with self._file:
-            self._stream.close()
+        if not self._file.closed:
+            with self._file:
+                self._stream.close()
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         if error_type is None:
@@ -165,8 +194,12 @@ class CompressedFile(io.BufferedIOBase):
             with contextlib.suppress(Exception):  # the compressor cannot write to an aborted file
                 self.close()
 
+    def _dealloc_warn(self, source: object) -> None:
+        self._file._dealloc_warn(source)
+
     def __del__(self) -> None:
         if self._file.usable:
+            self._dealloc_warn(self)
             self.close()
 
 

@@ -2,104 +2,85 @@
 
 from __future__ import annotations
 
-import array
-import bisect
-import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from collections.abc import Callable
 
-import numpy as np
+from ._client import Client
+from ._hidden import is_hidden
+from ._sources import Listing, Part, Source, add_position
 
-from ._locality import Indices, Numbers, Owner
-from ._sources import Listing, Source
-
-# For each directory below the root, the starts and ends of the ranges of positions that are images.
-Ranges = dict[str, list[int]]
+# For each directory below the root, the ranges of the positions that are images.
+Ranges = dict[str, list[range]]
 
 
-class Images(Source):
-    """The images under `prefix`, as ranges of positions in a source whose keys are sorted.
+class Images(Part):
+    """The images under `prefix`, in a source whose keys are sorted.
 
-    If `is_valid_file` is None, every file in a class directory is an image.
+    If `is_valid_file` is None, every file in a class directory is an image, unless it is hidden.
     """
 
     class_sizes: dict[str, int]
     """The number of images in each class, in the order of the classes and of the samples."""
 
     def __init__(
-        self, source: Source, prefix: str, is_valid_file: Callable[[str], bool] | None
+        self,
+        source: Source,
+        prefix: str,
+        is_valid_file: Callable[[str], bool] | None,
+        *,
+        keep_hidden: bool = False,
     ) -> None:
-        classes = _list_classes(source, prefix)
+        directories = list_directories(source.client, prefix) if source else []
+        classes = directories if keep_hidden else classes_among(directories)
+
+        def is_image(key: str) -> bool:
+            if is_hidden(key, prefix) and not keep_hidden:
+                return False
+            return is_valid_file is None or is_valid_file(key)
+
         if is_valid_file is None and isinstance(source, Listing):
-            ranges = _find_classes(source, prefix, classes)
+            by_directory = _scan_classes(source, prefix, is_image, classes)
         else:
-            ranges = _scan(source, prefix, is_valid_file or (lambda _: True))
-        self._source = source
-        self.client = source.client
-        self.fetcher = source.fetcher
+            by_directory = _scan(source, prefix, is_image, lambda path: path.rpartition("/")[0])
+
         self.class_sizes = dict.fromkeys(classes, 0)
-        # Range i holds the indices from _bounds[i] to _bounds[i+1], and begins at _starts[i].
-        self._bounds = array.array("q", [0])
-        self._starts = array.array("q")
+        ranges = []
         # torchvision sorts by class, then directory, then name. That is not the order of the keys.
-        for directory in sorted(ranges, key=lambda name: (name.partition("/")[0], name)):
-            first = self._bounds[-1]
-            for start, end in zip(ranges[directory][::2], ranges[directory][1::2], strict=True):
-                self._starts.append(start)
-                self._bounds.append(self._bounds[-1] + end - start)
-            name = directory.partition("/")[0]
-            self.class_sizes[name] += self._bounds[-1] - first
-        contents = source.digest.encode() + self._bounds.tobytes() + self._starts.tobytes()
-        self.digest = hashlib.sha256(contents).hexdigest()[:16]
-
-    def __len__(self) -> int:
-        return self._bounds[-1]
-
-    def select(self, indices: Iterable[int]) -> list[Any]:
-        return self._source.select(map(self._position, self._checked(indices)))
-
-    def keys(self) -> Iterator[str]:
-        keys = list(self._source.keys())
-        return (keys[self._position(index)] for index in range(len(self)))
-
-    def at(self, revision: str) -> Source:
-        """Return all files in `revision`, from which the images have to be selected again."""
-        return self._source.at(revision)
-
-    def owners_of(self, owners: Sequence[Owner]) -> Numbers:
-        bounds = np.array(self._bounds)
-        shifts = np.repeat(np.array(self._starts) - bounds[:-1], np.diff(bounds))
-        positions: Indices = np.arange(len(self)) + shifts
-        return self._source.owners_of(owners)[positions]
-
-    def _position(self, index: int) -> int:
-        i = bisect.bisect_right(self._bounds, index) - 1
-        return self._starts[i] + index - self._bounds[i]
+        for directory in sorted(by_directory, key=lambda name: (name.partition("/")[0], name)):
+            ranges += by_directory[directory]
+            self.class_sizes[directory.partition("/")[0]] += sum(map(len, by_directory[directory]))
+        # Leaving out a directory changes the labels after it, even if it has no images.
+        self.has_hidden_classes = classes != directories
+        super().__init__(source, ranges, b"hidden classes" if self.has_hidden_classes else b"")
 
 
-def _list_classes(source: Source, prefix: str) -> list[str]:
-    """Return the sorted directories under `prefix`. An empty one shifts the labels after it too."""
-    entries = source.client.list(prefix, delimiter="/") if source else ()
+def list_directories(client: Client, prefix: str) -> list[str]:
+    """Return the sorted names of the directories under `prefix`, including the empty ones."""
+    entries = client.list(prefix, delimiter="/")
     return sorted(entry.key[len(prefix) : -1] for entry in entries if entry.is_prefix)
 
 
-def _find_classes(listing: Listing, prefix: str, names: list[str]) -> Ranges:
-    """Look up where each class directory begins and ends, without reading the keys in it."""
-    starts = listing.positions(f"{prefix}{name}/" for name in names)
-    ends = listing.positions(f"{prefix}{name}0" for name in names)  # "0" follows "/"
-    return {name: [start, end] for name, start, end in zip(names, starts, ends, strict=True)}
+def classes_among(directories: list[str]) -> list[str]:
+    return [name for name in directories if not is_hidden(f"{name}/", "")]
 
 
-def _scan(source: Source, prefix: str, is_valid_file: Callable[[str], bool]) -> Ranges:
+def _scan(
+    source: Source, prefix: str, is_image: Callable[[str], bool], directory_of: Callable[[str], str]
+) -> Ranges:
     ranges: Ranges = defaultdict(list)
     for position, key in enumerate(source.keys()):
-        directory = key[len(prefix) :].rpartition("/")[0]
-        if not directory or not is_valid_file(key):
-            continue
-        bounds = ranges[directory]
-        if bounds and bounds[-1] == position:
-            bounds[-1] += 1
-        else:
-            bounds += position, position + 1
+        path = key[len(prefix) :]
+        if "/" in path and is_image(key):
+            add_position(ranges[directory_of(path)], position)
     return ranges
+
+
+def _scan_classes(
+    listing: Listing, prefix: str, is_image: Callable[[str], bool], classes: list[str]
+) -> Ranges:
+    """Like `_scan`, but keep the images of each class in the order of their keys."""
+    ranges = _scan(listing, prefix, is_image, lambda path: path.partition("/")[0])
+    # The digests in saved states have an empty range for each empty class.
+    empty = [name for name in classes if name not in ranges]
+    starts = listing.positions(f"{prefix}{name}/" for name in empty)
+    return ranges | {name: [range(at, at)] for name, at in zip(empty, starts, strict=True)}

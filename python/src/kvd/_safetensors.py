@@ -7,6 +7,7 @@ Headers and indexes are untrusted.
 
 from __future__ import annotations
 
+import codecs
 import json
 import posixpath
 import re
@@ -14,7 +15,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ._errors import ChangedError, FormatError, InvalidError, NotFoundError, UnknownRevisionError
-from ._log import counted, log
+from ._hidden import is_hidden
 from ._types import Info, decode_key, encode_consistency
 
 if TYPE_CHECKING:
@@ -125,32 +126,26 @@ class Model:
         return posixpath.join(self.client._pool.url or self.client.namespace, key)
 
     def tensors(self, names: Iterable[str] | None = None) -> dict[str, Stored]:
-        """Describe the named tensors in order, or all. It reads only their shards' headers."""
+        """Describe the named tensors in order, or all.
+
+        It reads only the headers of their shards, unless the index omits one of the names.
+        """
         if self._key.endswith(_SUFFIX):
             return self._select(self._read_headers([self._key])[self._key], names)
         index = self._read_index(self._key)
-        shards = self._select(index, names)
+        names = None if names is None else list(names)
+        is_indexed = names is not None and all(name in index for name in names)
+        shards = self._select(index, names if is_indexed else None)
         headers = self._read_headers(sorted(set(shards.values())))
         for name, key in shards.items():
             if name not in headers[key]:
                 lack = f"lacks {name!r:.200}, although {self.url_of(self._key)} says that it has it"
                 raise FormatError(f"{self.url_of(key)} {lack}")
-        if names is None:
-            self._warn_of_omitted(index, headers)
-        return {name: headers[key][name] for name, key in shards.items()}
-
-    def _warn_of_omitted(self, index: dict[str, str], shards: dict[str, dict[str, Stored]]) -> None:
-        """Name the tensors that only their shards list. Transformers would load them too."""
-        for key, tensors in shards.items():
-            if omitted := [name for name in tensors if name not in index]:
-                log.warning(
-                    "not loading %s of %s, which %s omits: %.1000s; add them to its weight_map, or "
-                    "load that shard by its own URL",
-                    counted(len(omitted), "tensor"),
-                    self.url_of(key),
-                    posixpath.basename(self._key),
-                    ", ".join(map(repr, omitted)),
-                )
+        tensors = {name: headers[key][name] for name, key in shards.items()}
+        # As in Transformers, a tensor that the index omits comes from the last shard that has it.
+        for header in headers.values():
+            tensors |= {name: stored for name, stored in header.items() if name not in index}
+        return self._select(tensors, names)
 
     def check_unchanged(self, keys: Iterable[bytes] | None = None) -> None:
         """Raise `ChangedError` if one of these files, or of all, is not the one first seen."""
@@ -166,7 +161,8 @@ class Model:
 
     def _choose_file(self) -> str:
         """Return the key of the index or file that covers all weights in the directory."""
-        keys = [info.key for info in self.client.list(self._prefix, delimiter="/")]
+        entries = self.client.list(self._prefix, delimiter="/")
+        keys = [info.key for info in entries if not is_hidden(info.key, self._prefix)]
         indexes = [key for key in keys if _INDEX_NAME.search(key)]
         files = [key for key in keys if key.endswith(_SUFFIX)]
         directory = self.url_of(self._prefix)
@@ -221,7 +217,7 @@ class Model:
         size = self._size_of(key)
         invalid = f"{self.url_of(key)} is not an index of safetensors"
         if size > MAX_JSON_BYTES:
-            raise FormatError(f"{invalid}: it has {size} bytes")
+            raise FormatError(f"{invalid}: its {size} bytes exceed the limit of {MAX_JSON_BYTES}")
         (text,) = self.client.get_ranges([(key, 0, size)])
         try:
             return {name: self._prefix + shard for name, shard in _parse_index(text).items()}
@@ -258,6 +254,8 @@ class Model:
 def _parse_object(text: bytes) -> dict[str, Any]:
     try:
         value = json.loads(text.decode(), object_pairs_hook=_without_duplicates)
+    except UnicodeDecodeError:
+        raise ValueError("its JSON is not UTF-8") from None
     except RecursionError:
         raise ValueError("its JSON is nested too deeply") from None
     if not isinstance(value, dict):
@@ -273,7 +271,7 @@ def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _parse_index(text: bytes) -> dict[str, str]:
-    shards = _parse_object(text).get("weight_map")
+    shards = _parse_object(text.removeprefix(codecs.BOM_UTF8)).get("weight_map")
     if not isinstance(shards, dict) or not shards:
         raise ValueError("it has no weight_map")
     for shard in shards.values():

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
-from . import _tokens, _unpack
+from . import _stamps, _tokens, _unpack
+from ._card_search import find_card
 from ._client import Client
 from ._compat import SAMPLE_INDEX
 from ._errors import (
@@ -55,7 +56,6 @@ from ._selection import (
     check_only_metadata,
     check_outside_jobs,
     check_outside_tables,
-    find_card,
     list_files,
 )
 from ._sources import Listing, Source, run_owners
@@ -218,13 +218,14 @@ class IndexedSamples(FileSamples):
         client, found = _find_indexes(client, by_id)
         for index in found.values():
             _check_parquet(kind, index.file, is_parquet=bool(index.schema_size))
+        command = _index_command(source, selection, client.namespace, has_copies)
+        what = "copy" if has_copies else "index"
         if missing := [file for file in files if file.key not in found]:
             _check_parquet(kind, missing[0], detect_format(source.client, missing[0]) == PARQUET)
-            remedy = f"run {_index_command(source, selection, client.namespace, has_copies)}"
+            remedy = f"run {command}"
             file_id = index_id(source.client, missing[0], selection.columns)
             for version in stored_versions(client, file_id):
                 SAMPLE_INDEX.check(f"the index of {missing[0].key!r}", version, remedy)
-            what = "copy" if has_copies else "index"
             columns = " with these columns" if selection.columns else ""
             raise NotFoundError(
                 f"{len(missing)} of {len(files)} files, such as {missing[0].key!r}, have no "
@@ -232,6 +233,12 @@ class IndexedSamples(FileSamples):
                 f"or {remedy}"
             )
         indexes = [found[file.key] for file in files]
+        stale = _stamps.find_stale(source.client, client, indexes, kind, selection.columns, command)
+        if stale:
+            raise FormatError(
+                f"{stale.file.key!r} no longer fits its {what}, although it has the same size and "
+                f"modification time; run {command}"
+            )
         counts = [index.samples for index in indexes]
         self._offsets = Offsets(client, indexes)
         if has_copies:
@@ -418,6 +425,7 @@ class TokenSamples(FileSamples):
         stride: int,
         dtype: DTypeLike | None,
         header: int | None,
+        vocab_size: int | None,
     ) -> None:
         files = _find_files(source, _tokens.SUFFIXES, pattern, mix_splits)
         for file in files:
@@ -430,6 +438,9 @@ class TokenSamples(FileSamples):
         self.dtype = headers[files[0].key].dtype if dtype is None else np.dtype(dtype)
         if self.dtype.kind not in "iu":
             raise InvalidError(f"tokens must be integers, but {files[0].key!r} has {self.dtype}")
+        self._may_be_halves = vocab_size is None and self.dtype.itemsize in (2, 4)
+        if vocab_size is not None:
+            _tokens.check_capacity(self.dtype, vocab_size)
 
         starts, counts = [], []
         for file in files:
@@ -455,6 +466,8 @@ class TokenSamples(FileSamples):
 
         short = [file.key for file, count in zip(files, counts, strict=True) if not count]
         self.check_files(map(encode_key, short))  # no read would check them
+        if self._may_be_halves:  # one file shows a wrong type before the job starts
+            self.check_files([encode_key(files[0].key)])
         if len(short) == len(files):
             raise InvalidError(f"no file has {length} tokens, not even {files[0].key!r}")
         if short:
@@ -472,9 +485,18 @@ class TokenSamples(FileSamples):
             return
         ranges = [(key, 0, min(size, MAGIC_SIZE)) for key, size in sizes.items()]
         for key, start in zip(sizes, self.client.get_ranges(ranges), strict=True):
-            _tokens.check_header(decode_key(key), sizes[key], start, self._header, self.dtype)
-            _tokens.check_metadata(self.client, decode_key(key), self.dtype)
+            self._check_file(decode_key(key), sizes[key], start)
             self._unchecked.pop(key, None)
+
+    def _check_file(self, key: str, size: int, start: bytes) -> None:
+        _tokens.check_header(key, size, start, self._header, self.dtype)
+        has_recorded_type = _tokens.check_metadata(self.client, key, self.dtype)
+        if has_recorded_type or not self._may_be_halves or _tokens.has_llm_c_header(start):
+            return
+        if self._header:
+            length = min(size - self._header, MAGIC_SIZE)
+            (start,) = self.client.get_ranges([(key, self._header, length)])
+        _tokens.check_whole_tokens(key, start, self.dtype)
 
     def _locate(self, files: Indices, samples: Indices) -> tuple[Indices, Indices]:
         return self._starts[files] + samples * self._stride, np.full(len(files), self._length)
@@ -500,7 +522,7 @@ def _find_files(
         files, others = list_files(client, prefix, suffixes, pattern)
         if pattern is None:
             check_only_metadata(prefix, files, others, suffixes)
-        card = find_card(client, prefix, files)
+        card = find_card(client, prefix, files, mix_splits)
         check_one_configuration(client, prefix, files, others, card)
         if not mix_splits:
             check_one_split(client, prefix, files, others, card)

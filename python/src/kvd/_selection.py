@@ -8,7 +8,6 @@ those of a failed task.
 from __future__ import annotations
 
 import collections
-import contextlib
 import fnmatch
 import itertools
 import posixpath
@@ -16,16 +15,9 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from . import _cards, _splits
+from ._card_search import CARD_LEVELS, nearest_card
 from ._client import Client
-from ._errors import (
-    ChangedError,
-    Error,
-    InvalidError,
-    NotListedError,
-    OriginDeniedError,
-    OriginError,
-    UnavailableError,
-)
+from ._errors import InvalidError
 from ._formats import (
     INDEX_PREFIX,
     JSON_LINES,
@@ -35,18 +27,15 @@ from ._formats import (
     format_of,
     uncompressed_name,
 )
+from ._hidden import describes_repository, is_hidden
 from ._log import counted, log
+from ._outside import OUT_OF_REACH, browse, open_above, url_of
 from ._types import Info
 
 # The names of files that describe a dataset of any format, in lowercase.
 _DESCRIPTION = re.compile(
     r"(^|/)(readme|license)(\.txt|\.rst)?$|\.(md|yaml|yml|py|idx|index|crc|md5|sha256)$"
     rf"|(^|/){INDEX_PREFIX}[0-9a-f]{{32}}(\.v[0-9]+)?(-[-0-9a-f]+|\.rows)$"
-)
-# The files that Spark and the Hub keep for themselves. Not even a pattern selects them.
-_BOOKKEEPING = re.compile(
-    r"(^|/)(_SUCCESS|_(common_)?metadata|_(started|committed)_[0-9]+"
-    r"|README\.md|(config|dataset_infos?|dataset_dict)\.json)$"
 )
 # The keys of each table format's metadata, from the root of the table.
 _TABLES = {
@@ -63,15 +52,8 @@ _BELOW_TABLE = re.compile(r"(?<=[^/]/)(data/)?([^/]+=[^/]*/)*[^/]*$")
 _BELOW_OUTPUT = re.compile(r"(?<=[^/]/)([^/]+=[^/]*/)*[^/]*$")
 _TEMPORARY = re.compile(r"(?<![^/])_temporary/")
 
-# These bound the work of `check_directories`.
-_MAX_DIRECTORIES = 20
-_MAX_PAGES = 10  # of one directory
-_PAGE_SIZE = 100
-_DIGIT = re.compile("[0-9]")
-
-# How far above a prefix to look for a card. Each level costs a request to the bucket.
-_CARD_LEVELS = 2
-_CARD_TIMEOUT_NS = 5 * 10**9  # for a chosen revision, which must open while the bucket is down
+_MAX_DIRECTORIES = 20  # that `check_directories` looks at
+_MAX_METADATA_KEYS = 100  # that are listed at each place where a table has its metadata
 
 Pattern = str | Sequence[str]
 
@@ -80,39 +62,34 @@ def as_patterns(pattern: Pattern) -> Sequence[str]:
     return [pattern] if isinstance(pattern, str) else pattern
 
 
-def url_of(client: Client) -> str:
-    """Return the URL that a client's keys are relative to, with a slash at its end."""
-    return (client._pool.url or client.namespace).rstrip("/") + "/"
-
-
 def list_files(
     client: Client, prefix: str, suffixes: Suffixes, pattern: Pattern | None
 ) -> tuple[list[Info], list[Info]]:
     """Return the files under `prefix` that hold samples, and the others.
 
     The former match `pattern` after the prefix or, without a pattern, have one of `suffixes`,
-    compressed or not. Like a shell, it omits hidden names, under which editors and archivers keep
-    copies. It raises `InvalidError` if no selection could be trusted.
+    compressed or not. Neither list has hidden files, even if they match. It raises `InvalidError`
+    if no selection could be trusted.
     """
-    selected, others, hidden = [], [], []
+    selected, others = [], []
+    hidden = 0
     for file in client.list(prefix):
         _check_plain_directory(client, prefix, file.key)
-        if _BOOKKEEPING.search(file.key):
+        # No file of many samples has a name such as dataset_info.json, which each split may have.
+        if is_hidden(file.key, prefix) or describes_repository(file.key):
+            hidden += 1
             continue
         if pattern is None:
             matches = _has_suffix(file, suffixes)
         else:
             name = file.key[len(prefix) :]
             matches = any(fnmatch.fnmatchcase(name, each) for each in as_patterns(pattern))
-        is_hidden = "/." in f"/{file.key}"[len(prefix) :]
-        if matches and is_hidden:
-            hidden.append(file)
-        elif matches:
+        if matches:
             selected.append(file)
-        elif not is_hidden:
+        else:
             others.append(file)
     if hidden:
-        log.warning("ignoring %d hidden files, such as %r", len(hidden), hidden[0].key)
+        log.info("ignoring %s under %r", counted(hidden, "hidden file"), prefix)
     if pattern is None and suffixes.is_optional:
         _check_no_internal_parquet(selected, prefix)
     return selected, others
@@ -181,13 +158,10 @@ def _check_above(client: Client, root: str, prefixes: Iterable[str], suspicion: 
     if not client.origin:
         return
     try:
-        with client._open_above(root) as parent:
-            view = parent._view(timeout_ns=client._scope.timeout_ns)
-            listings = [view.list(each, limit=_PAGE_SIZE) for each in prefixes]
+        with open_above(client, root) as parent:
+            listings = [parent.list(each, limit=_MAX_METADATA_KEYS) for each in prefixes]
             metadata = list(itertools.chain.from_iterable(listings))
-    except UnavailableError:
-        raise
-    except Error as error:  # the caller's rights may end at its URL
+    except OUT_OF_REACH as error:
         log.warning("cannot check whether %s is %s: %s", root, suspicion, error)
         return
     for file in metadata:
@@ -227,59 +201,6 @@ def check_only_metadata(
     )
 
 
-def find_card(client: Client, prefix: str, files: list[Info]) -> list[_cards.Subset]:
-    """Return the subsets of the nearest card above some files that declares any."""
-    if len(files) < 2:
-        return []
-    url = url_of(client)
-    shared = url + posixpath.commonprefix([file.key for file in files])
-    levels_below_prefix = shared.count("/", len(url + prefix))
-    return _nearest_card(client, shared, levels_below_prefix + _CARD_LEVELS)
-
-
-def _nearest_card(client: Client, url: str, levels: int) -> list[_cards.Subset]:
-    """Look for a card in the directory of a URL, and in that many levels above."""
-    directories = [url[: slash.end()] for slash in re.finditer("(?<![:/])/", url)]
-    for directory in itertools.islice(reversed(directories), 1 + levels):
-        card = _card_in_revision(client, directory)
-        if card is None:
-            card = _current_card(client, directory)
-        if card is None:
-            break
-        if subsets := _cards.parse(directory, card):
-            return subsets
-    return []
-
-
-def _card_in_revision(client: Client, directory: str) -> bytes | None:
-    """Return a directory's card, which is empty if absent, or None if the revision cannot say."""
-    url = url_of(client)
-    if directory.startswith(url):
-        with contextlib.suppress(NotListedError, ChangedError):
-            return client.get(directory.removeprefix(url) + _cards.NAME, b"")
-    return None
-
-
-def _current_card(client: Client, directory: str) -> bytes | None:
-    """Like `_card_in_revision`, from the bucket. The result is None if that is unavailable."""
-    is_chosen = bool(client._revision_name)
-    view = client._limited(_CARD_TIMEOUT_NS) if is_chosen else client
-    try:
-        with view._open_above(directory) as parent:
-            return parent._view(timeout_ns=view._scope.timeout_ns).get(_cards.NAME, b"")
-    except UnavailableError as error:
-        if not is_chosen:
-            raise
-        log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
-        return None
-    except Error as error:
-        if isinstance(error, OriginError) and not isinstance(error, OriginDeniedError):
-            log.warning("cannot check whether %s mixes configurations: %s", url_of(client), error)
-        else:  # the caller's rights, or the cluster's stores, may end at the caller's URL
-            log.info("cannot look for a dataset card in %s: %s", directory, error)
-        return b""
-
-
 def _declared_files(
     url: str, names: list[str], card: list[_cards.Subset]
 ) -> list[tuple[_cards.Subset, list[str]]]:
@@ -304,14 +225,33 @@ def check_one_configuration(
     configurations = collections.defaultdict[str, set[str]](set)
     for subset, files in declared:
         configurations[subset.configuration].update(files)
-    if not declared or any(len(files) == len(selected) for files in configurations.values()):
+    if not declared:
+        _check_not_described(url_of(client), selected, card)
+        return
+    if any(len(files) == len(selected) for files in configurations.values()):
         return
     raise InvalidError(
-        f"the files under {url} are not one of the configurations in {card[0].directory}"
-        f"{_cards.NAME}; give the dataset one of these patterns, and the indexer the same as "
-        "--pattern. To read several, add their datasets:\n"
+        f"the files under {url} are not one of the configurations in {card[0].source}; give "
+        "the dataset one of these patterns, and the indexer the same as --pattern. "
+        "To read several, add their datasets:\n"
         + _splits.describe_choices(_declared_choices(declared), _names(selected + others, prefix))
     )
+
+
+def _check_not_described(url: str, files: list[Info], card: list[_cards.Subset]) -> None:
+    """Raise `InvalidError` if a card's paths lead in among some files, but match none of them.
+
+    Files elsewhere, such as a directory of tokens beside the card's data/, are not its business.
+    """
+    shared = url + posixpath.commonprefix([file.key for file in files])
+    for subset in card:
+        if not subset.named_configurations and subset.has_root_under(shared):
+            raise InvalidError(
+                f"the paths of {subset.name} in {subset.source} match none of the selected files, "
+                f"such as {files[0].key!r}, which may therefore mix configurations; correct the "
+                f"paths ({', '.join(subset.globs):.200}), writing DIRECTORY/* for a directory, or "
+                "select only the files of one configuration"
+            )
 
 
 def describe_splits(
@@ -363,7 +303,7 @@ def check_directories(
     prefix, which is where datasets keep their splits. If the prefix `has_classes`, each directory
     directly under it is a class, which may well be named "train".
     """
-    _check_no_configurations(client, prefix, remedy)
+    _check_no_configurations(client, prefix, remedy, may_be_unchecked=has_classes or mix_splits)
     directories = list(_nearest_directories(client, prefix, is_sample))
     if mix_splits:
         return
@@ -408,10 +348,10 @@ def _nearest_directories(
         listed = queue.popleft()
         directory = listed[: listed.rfind("/") + 1]
         names = []
-        for entry in _browse(client, listed):
+        for entry in browse(client, listed):
             _check_plain_directory(client, prefix, entry.key)
             name = entry.key[len(directory) :]
-            if not name or name.startswith("."):
+            if not name or is_hidden(entry.key, prefix):
                 continue
             if entry.is_prefix:
                 queue.append(entry.key)
@@ -420,16 +360,20 @@ def _nearest_directories(
         yield directory, names
 
 
-def _check_no_configurations(client: Client, prefix: str, remedy: str) -> None:
+def _check_no_configurations(
+    client: Client, prefix: str, remedy: str, *, may_be_unchecked: bool
+) -> None:
     """Raise `InvalidError` if a prefix is a directory that has several configurations."""
     directory = url_of(client) + prefix
     if not directory.endswith("/"):
         directory += "/"
     # A card further up costs requests, and would give each configuration a subdirectory.
-    entries = _browse(client, directory.removeprefix(url_of(client)))
-    subdirectories = sum(entry.is_prefix for entry in entries)
-    card = _nearest_card(client, directory, _CARD_LEVELS if subdirectories > 1 else 0)
-    inside = [each for each in card if any(root.startswith(directory) for root in each.roots())]
+    entries = browse(client, directory.removeprefix(url_of(client)))
+    subdirectories = sum(entry.is_prefix and not is_hidden(entry.key, prefix) for entry in entries)
+    is_divided = subdirectories > 1
+    levels = CARD_LEVELS if is_divided else 0
+    card = nearest_card(client, directory, levels, is_needed=is_divided and not may_be_unchecked)
+    inside = [subset for subset in card if subset.has_root_under(directory)]
     if len({subset.configuration for subset in inside}) < 2:
         return
     # A directory below the card may be one configuration, of which others are parts.
@@ -438,21 +382,6 @@ def _check_no_configurations(client: Client, prefix: str, remedy: str) -> None:
         return
     lines = "".join(f"\n  {subset.name}: {', '.join(subset.globs)}" for subset in inside)
     raise InvalidError(
-        f"{card[0].directory}{_cards.NAME} declares several configurations; choose the directory "
+        f"{card[0].source} declares several configurations; choose the directory "
         f"that has all files of one, or {remedy}:{lines}"
     )
-
-
-def _browse(client: Client, prefix: str) -> list[Info]:
-    """Return entries of a directory. Of many that are numbered alike, it returns the first few."""
-    entries: list[Info] = []
-    after = ""
-    for _ in range(_MAX_PAGES):
-        page = list(client.list(prefix, delimiter="/", start_after=after, limit=_PAGE_SIZE))
-        entries += page
-        if len(page) < _PAGE_SIZE:
-            break
-        after = page[-1].key
-        if digit := _DIGIT.search(after, len(prefix)):
-            after = after[: digit.start()] + ":"  # which follows "9"
-    return entries

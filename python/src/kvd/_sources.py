@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import array
+import bisect
 import copy
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,8 +16,9 @@ from ._batch import Fetcher, batched
 from ._client import Client
 from ._connection import MAX_KEYS, Connection, Op
 from ._errors import InvalidError, NotFoundError, OriginDeniedError
-from ._locality import Numbers, Owner, OwnerTable
-from ._log import log
+from ._hidden import is_hidden
+from ._locality import Indices, Numbers, Owner, OwnerTable
+from ._log import counted, log
 from ._ranges import EncodedRange, range_fields
 from ._types import Info, Key, decode_key, encode_key
 
@@ -246,6 +248,75 @@ class KeyList(Source):
     def _encoded_keys(self) -> Iterator[bytes]:
         for indices in batched(range(len(self)), MAX_KEYS):
             yield from map(_record_key, self.select(indices))
+
+
+class Part(Source):
+    """Some ranges of the positions of another source. It takes no memory for each key.
+
+    `settings` are whatever else the digest must identify.
+    """
+
+    has_hidden_classes = False
+    """Whether the labels differ from those that would count hidden directories as classes."""
+
+    def __init__(self, whole: Source, ranges: Iterable[range], settings: bytes = b"") -> None:
+        self.whole = whole
+        self.client = whole.client
+        self.fetcher = whole.fetcher
+        # Range i holds the indices from _bounds[i] to _bounds[i+1], and begins at _starts[i].
+        self._bounds = array.array("q", [0])
+        self._starts = array.array("q")
+        for positions in ranges:
+            self._starts.append(positions.start)
+            self._bounds.append(self._bounds[-1] + len(positions))
+        contents = whole.digest.encode() + self._bounds.tobytes() + self._starts.tobytes()
+        self.digest = hashlib.sha256(contents + settings).hexdigest()[:16]
+
+    def __len__(self) -> int:
+        return self._bounds[-1]
+
+    def select(self, indices: Iterable[int]) -> list[Any]:
+        return self.whole.select(map(self._position, self._checked(indices)))
+
+    def keys(self) -> Iterator[str]:
+        keys = list(self.whole.keys())
+        return (keys[self._position(index)] for index in range(len(self)))
+
+    def at(self, revision: str) -> Source:
+        """Return all keys in `revision`, from which the part has to be selected again."""
+        return self.whole.at(revision)
+
+    def owners_of(self, owners: Sequence[Owner]) -> Numbers:
+        bounds = np.array(self._bounds)
+        shifts = np.repeat(np.array(self._starts) - bounds[:-1], np.diff(bounds))
+        positions: Indices = np.arange(len(self)) + shifts
+        return self.whole.owners_of(owners)[positions]
+
+    def _position(self, index: int) -> int:
+        i = bisect.bisect_right(self._bounds, index) - 1
+        return self._starts[i] + index - self._bounds[i]
+
+
+def add_position(ranges: list[range], position: int) -> None:
+    """Add a position that is greater than all others to a list of ranges."""
+    start = ranges.pop().start if ranges and ranges[-1].stop == position else position
+    ranges.append(range(start, position + 1))
+
+
+def without_hidden(source: Source, prefix: str) -> Source:
+    """Return the keys that are not hidden. If that is all, the result keeps the source's digest."""
+    ranges = []
+    start = 0
+    for position, key in enumerate(source.keys()):
+        if is_hidden(key, prefix):
+            if position > start:
+                ranges.append(range(start, position))
+            start = position + 1
+    if not start:
+        return source
+    part = Part(source, [*ranges, range(start, len(source))])
+    log.info("ignoring %s under %r", counted(len(source) - len(part), "hidden file"), prefix)
+    return part
 
 
 def run_owners(client: Client, owners: Sequence[Owner], ranges: Iterable[EncodedRange]) -> Numbers:

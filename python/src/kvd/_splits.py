@@ -171,6 +171,26 @@ def split_of_directories(path: str) -> str:
     return _SPLIT_OF_KEYWORD[directory[1].lower()] if directory else ""
 
 
+def training_siblings(name: str, siblings: Sequence[str]) -> list[str]:
+    """Return the directories that hold the training split of the directory `name`.
+
+    If `name` names a split, the siblings that differ only in that word come first, as train2017
+    does for val2017. Otherwise a sibling's name must say nothing but "train".
+    """
+    keyword = _KEYWORD.search(name)
+    if not keyword:
+        return [each for each in siblings if split_of_directories(f"{each}/") == "train"]
+    training = [each for each in siblings if split_of_name(each) == "train"]
+    rest = _KEYWORD.sub("", name)
+    return [each for each in training if _KEYWORD.sub("", each) == rest] or training
+
+
+def split_of_name(name: str) -> str:
+    """Return the split of the last keyword in the name of a directory, or ""."""
+    keywords = _KEYWORD.findall(name)
+    return _SPLIT_OF_KEYWORD[keywords[-1].lower()] if keywords else ""
+
+
 def sibling_splits(names: Sequence[str]) -> list[list[str]]:
     """Return the prefixes of each split among the entries of one directory, if there are several.
 

@@ -89,7 +89,7 @@ def load_safetensors(
             directory that has exactly one model. It may also be a `kvd.Client`.
         path: The path of the file, index or directory relative to `url`, if `url` does not name it.
         device: Where to put the tensors, such as "cuda:0", or the number of a GPU.
-        names: The names of the tensors to load. The default is all tensors in the index or file.
+        names: The names of the tensors to load. The default is all tensors in the shards or file.
         rows: Maps the names of some of the loaded tensors to the slice of the first dimension to
             load. For example, `{"embed.weight": slice(0, 1000)}` loads the first 1000 rows of that
             tensor.

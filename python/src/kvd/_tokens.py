@@ -16,7 +16,14 @@ import numpy as np
 
 from ._batch import batched
 from ._client import Client
-from ._errors import ChangedError, FormatError, NotFoundError, NotListedError, OriginError
+from ._errors import (
+    ChangedError,
+    FormatError,
+    InvalidError,
+    NotFoundError,
+    NotListedError,
+    OriginError,
+)
 from ._formats import MAGIC_SIZE, Suffixes, check_uncompressed
 from ._ranges import EncodedRange
 from ._types import Info, decode_key
@@ -43,7 +50,9 @@ _LITDATA_CHUNK = re.compile(r"(.*/)?chunk-[0-9]+-[0-9]+\.bin")
 _MEGATRON_INDEX = re.compile(rb"(?:MMIDIDX|TNTIDX)\0\0\x01\0{7}(.)", re.DOTALL)
 _MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2", 9: "<u4", 10: "<u8"}
 # The first line of datatrove's metadata has the tokenizer's name and the size of a token.
-_DATATROVE_METADATA = re.compile(rb".*\|([24])\n")
+_DATATROVE_METADATA = re.compile(rb".*\|([24])\r?\n")
+# The upper half of a token is closer to zero than this, in any vocabulary of up to a million.
+_MAX_UPPER_HALF = 16
 
 
 def check_header(key: str, size: int, start: bytes, header: int, dtype: np.dtype[Any]) -> None:
@@ -81,8 +90,46 @@ def check_vocabulary(where: EncodedRange, tokens: np.ndarray[Any, Any], size: in
             )
 
 
-def check_metadata(client: Client, key: str, dtype: np.dtype[Any]) -> None:
-    """Raise `FormatError` if Megatron or datatrove has recorded another type beside a file."""
+def check_capacity(dtype: np.dtype[Any], vocab_size: int) -> None:
+    """Raise `InvalidError` if a type cannot hold all tokens of a vocabulary."""
+    largest = np.iinfo(dtype).max
+    if vocab_size - 1 > largest:
+        raise InvalidError(
+            f"a vocabulary of {vocab_size} tokens does not fit in {dtype}, whose largest value is "
+            f"{largest}; pass the dtype in which the files were written, such as "
+            f'dtype="{np.min_scalar_type(vocab_size - 1)}", or correct vocab_size'
+        )
+
+
+def check_whole_tokens(key: str, start: bytes, dtype: np.dtype[Any]) -> None:
+    """Raise `FormatError` if a file's first tokens look like the halves of wider ones.
+
+    For example, the uint32 tokens 9906, 70000 and 13 read as 9906, 0, 4464, 1, 13 and 0 in uint16.
+    A small vocabulary has small numbers too, but is as varied at odd positions as at even ones.
+    """
+    # The upper half of a negative token is small only as a signed number.
+    values = np.frombuffer(start, f"<i{dtype.itemsize}", len(start) // dtype.itemsize)
+    lower, upper = set(values[::2].tolist()), set(values[1::2].tolist())
+    if upper and max(map(abs, upper)) <= _MAX_UPPER_HALF and len(lower) > 2 * len(upper):
+        wider = np.dtype(f"{dtype.kind}{2 * dtype.itemsize}")
+        raise FormatError(
+            f"{key!r} seems to have wider tokens than {dtype}, since every second number at its "
+            f'start is small; pass its dtype, such as dtype="{wider}", or, if {dtype} is right, '
+            "pass vocab_size"
+        )
+
+
+def has_llm_c_header(start: bytes) -> bool:
+    """Report whether a file records its number of tokens, and so their size."""
+    return bool(_LLM_C.match(start))
+
+
+def check_metadata(client: Client, key: str, dtype: np.dtype[Any]) -> bool:
+    """Report whether Megatron or datatrove has recorded the type beside a file.
+
+    Raises:
+        FormatError: The recorded type is not `dtype`.
+    """
     stem, extension = posixpath.splitext(key)
     metadata = f"{key}.metadata" if extension == ".ds" else f"{stem}.idx"
     recorded = _recorded_dtype(metadata, _read_metadata(client, key, metadata))
@@ -91,6 +138,7 @@ def check_metadata(client: Client, key: str, dtype: np.dtype[Any]) -> None:
             f"{key!r} has tokens of type {np.dtype(recorded)}, not {dtype}, "
             f"according to {metadata!r}"
         )
+    return bool(recorded)
 
 
 def _read_metadata(client: Client, key: str, metadata: str) -> bytes:

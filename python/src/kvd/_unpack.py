@@ -15,7 +15,16 @@ from typing import Any, BinaryIO
 
 from ._client import Client
 from ._errors import FormatError
-from ._formats import GZIP_SUFFIXES, PARQUET, Format, Index, json_lines, parse_json, schema_id
+from ._formats import (
+    GZIP_SUFFIXES,
+    PARQUET,
+    Format,
+    Index,
+    json_lines,
+    parse_json,
+    read_lines,
+    schema_id,
+)
 from ._types import Info
 
 
@@ -47,13 +56,13 @@ def read_frames(
         rows = _parquet.Reader(reader, columns)
         return rows.schema, map(_zstd.compress, rows)
     is_gzip = file.key.lower().endswith(GZIP_SUFFIXES)
-    lines = _gzip_lines(reader) if is_gzip else io.BufferedReader(_zstd.Reader(reader))
+    lines = _gzip_lines(reader) if is_gzip else read_lines(io.BufferedReader(_zstd.Reader(reader)))
     return b"", (_zstd.compress(line) for line, _ in json_lines(lines, allow_bad_lines))
 
 
 def _gzip_lines(reader: BinaryIO) -> Iterator[bytes]:
     try:
-        yield from gzip.GzipFile(fileobj=reader, mode="rb")
+        yield from read_lines(gzip.GzipFile(fileobj=reader, mode="rb"))
     except EOFError:
         raise ValueError("the file is truncated") from None
     except (gzip.BadGzipFile, zlib.error) as error:

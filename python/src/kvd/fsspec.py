@@ -21,6 +21,7 @@ from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
 
+from . import _unclosed
 from ._client import Client
 from ._errors import (
     ConflictError,
@@ -56,6 +57,7 @@ _IGNORED_OPTIONS = {
 # The library datasets passes these settings of HTTP to any file system. Others, such as the
 # endpoint_url of s3fs, may select another bucket, so they must not be ignored.
 _IGNORED_CLIENT_KWARGS = {"requote_redirect_url", "trust_env"}
+_SKIP_REMEDY = "pass skip_invalid=True to do without them"
 
 # The directories that this process has created and that hold no file yet, by cluster address.
 # fsspec makes a file system for each thread, so they cannot belong to an instance.
@@ -85,6 +87,11 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     As with any `kvd.Client`, a file that another program replaces may be read in its old version
     for up to a minute. Asking fsspec for the file system again does not help, because fsspec reuses
     its instances. To see the new version immediately, call `invalidate_cache`.
+
+    A save that fails leaves the old file in place. A file is discarded if it is closed during an
+    exception that began after it was opened, unless it appends. A file that is never closed is
+    stored only if it appends or replaces nothing. Otherwise it is discarded, and the next call
+    raises `InvalidError`, or else the process fails when it exits.
 
     `kvd://namespace@revision/key` reads one revision of a cache namespace, where the revision is an
     ID or a tag. The option `revision` selects a revision for all paths.
@@ -142,6 +149,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _split(self, path: str) -> tuple[str, str]:
         """Return the root of a path, which is a namespace's name or a directory, and its key."""
+        _unclosed.raise_if_any()  # here, because every call begins by splitting a path
         path = self._strip_protocol(path)
         if not is_url(path):
             root, _, key = path.partition("/")
@@ -640,9 +648,13 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         recursive: bool = False,
         callback: Callback = DEFAULT_CALLBACK,
         maxdepth: int | None = None,
+        skip_invalid: bool = False,
         **options: Any,
     ) -> None:
+        """Download files. See `copy` for `skip_invalid`."""
         pairs = _Planner(self).plan("get", rpath, lpath, recursive, maxdepth)
+        if recursive and not skip_invalid:
+            self._check_complete(rpath, pairs, _SKIP_REMEDY)
         self._transfer(self.get_file, pairs, callback, options)
 
     def put(
@@ -681,8 +693,14 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         recursive: bool = False,
         maxdepth: int | None = None,
         on_error: str | None = None,
+        skip_invalid: bool = False,
         **options: Any,
     ) -> None:
+        """Copy files.
+
+        If a directory contains names that kvd cannot serve, such as `a//b`, the call raises
+        `InvalidError` and copies nothing, unless `skip_invalid` is set.
+        """
         ignore_missing = on_error == "ignore" or (on_error is None and recursive)
 
         def copy_file(source: str, target: str) -> None:
@@ -692,7 +710,10 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 if not ignore_missing or self.exists(source):  # the target's namespace is missing
                     raise
 
-        self._in_order(copy_file, _Planner(self).plan("copy", path1, path2, recursive, maxdepth))
+        pairs = _Planner(self).plan("copy", path1, path2, recursive, maxdepth)
+        if recursive and not skip_invalid:
+            self._check_complete(path1, pairs, _SKIP_REMEDY)
+        self._in_order(copy_file, pairs)
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy a file. Within a namespace, a large file's bytes are shared and not transferred."""
@@ -732,10 +753,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         targets = self._strip_protocol([target for _, target in pairs])
         directories = {parent for source in sources for parent in _ancestors(source)}
         if recursive:
-            # The plan lacks a directory that has only skipped names, or is given as "directory/*".
-            patterns = self._strip_protocol(path1 if isinstance(path1, list) else [path1])
-            named = {re.sub(r"/\*+$", "", pattern) for pattern in patterns}
-            self._check_movable(named | directories.intersection(sources))
+            self._check_complete(path1, pairs, "rename the directory there")
         if len(pairs) > 1 and self._writes_back(sources + targets) and not {*sources} & {*targets}:
             self._move_in_write_order(dict(zip(sources, targets, strict=True)))
             return
@@ -750,21 +768,26 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._in_order(move, pairs)
         self._empty_directories.difference_update(sources)
 
-    def _check_movable(self, paths: set[str]) -> None:
-        """Raise `InvalidError` if listings skip a name below one of the paths."""
+    def _check_complete(self, source: Any, pairs: list[tuple[str, str]], remedy: str) -> None:
+        """Raise `InvalidError` if a recursive transfer's plan lacks names that listings skip."""
 
         def check(path: str) -> None:
             with self._resolve(path) as (client, key):
-                if not client._pool.writes_back:
+                if not client.origin:
                     return
                 skipped = client._skipped(key and key + "/")
             if skipped["count"]:
                 raise InvalidError(
-                    f"moving {path!r} would leave behind {skipped['count']} names that kvd cannot "
-                    f"serve, such as {skipped['example']}; fix them in the bucket, or "
-                    "rename the directory there"
+                    f"transferring {path!r} would leave behind {skipped['count']} names that kvd "
+                    f"cannot serve, such as {skipped['example']}; fix them in the bucket, or "
+                    + remedy
                 )
 
+        planned = self._strip_protocol([name for name, _ in pairs])
+        paths = {parent for name in planned for parent in _ancestors(name)}.intersection(planned)
+        # The plan lacks a directory that has only skipped names, or is given as "directory/*".
+        patterns = self._strip_protocol(source if isinstance(source, list) else [source])
+        paths.update(re.sub(r"/\*+$", "", pattern) for pattern in patterns)
         self._map(check, [path for path in paths if paths.isdisjoint(_ancestors(path))])
 
     def _writes_back(self, paths: list[str]) -> bool:

@@ -19,11 +19,13 @@ import re
 import signal
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, as_completed
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
-from . import _survey, _unpack
+from . import _stamps, _survey, _unpack
+from ._card_search import find_card
 from ._client import Client
 from ._errors import Error, InvalidError, NotFoundError
 from ._formats import (
@@ -36,22 +38,23 @@ from ._formats import (
     check_uncompressed,
     copy_key,
     detect_format,
+    id_of,
     index_id,
     list_indexes,
     needs_copy,
     run_starts,
     scan_lines,
     schema_id,
+    stamp_key,
 )
 from ._outage import OutagePolicy
+from ._outside import url_of
 from ._selection import (
     check_one_configuration,
     check_outside_jobs,
     check_outside_tables,
-    find_card,
     is_metadata,
     list_files,
-    url_of,
 )
 from ._survey import File
 from ._threads import thread_pool
@@ -64,6 +67,16 @@ _SURVEY_THREADS = 16
 _IN_PLACE = Suffixes(TAR.suffixes.data + JSON_LINES.suffixes.data)
 # Tar files often have their metadata in Parquet files, which therefore count only on request.
 _WITH_PARQUET = Suffixes(_IN_PLACE.data + PARQUET.suffixes.data, is_optional=True)
+
+
+class _Task(NamedTuple):
+    """A file that has no index yet, or that may have been replaced since it was indexed."""
+
+    file: File
+    existing: Index | None
+    stamp: _stamps.Stamp | None
+    outdated: list[str]
+    """The objects to delete before the file is indexed."""
 
 
 def _scan(data: Client, file: File) -> array.array[int]:
@@ -119,6 +132,41 @@ def _index_file(data: Client, indexes: Client, file: File) -> Index:
     return index
 
 
+def _run_task(data: Client, indexes: Client, task: _Task) -> Index:
+    """Return the task's index if it still fits, and otherwise a new one. Store the stamp."""
+    file = task.file
+    index = task.existing
+    if not index or not _stamps.fits(data, indexes, index, file.kind, file.columns):
+        if task.outdated:
+            indexes.delete_many(task.outdated)
+            indexes.flush(INDEX_PREFIX + id_of(task.outdated[0]))
+        index = _index_file(data, indexes, file)
+    if task.stamp:
+        # The stamp must not reach the bucket before the objects that it vouches for.
+        indexes.flush(INDEX_PREFIX + index.id)
+        OutagePolicy(indexes).run(indexes.put, stamp_key(index.id, task.stamp.id), b"")
+    return index
+
+
+def _find_tasks(
+    data: Client, indexes: Client, files: list[File], existing: dict[str, Index]
+) -> list[_Task]:
+    if not _stamps.needs_stamps(data):
+        return [_Task(file, None, None, []) for file in files if file.key not in existing]
+    stamps = _stamps.take_stamps(data, [file.info for file in files])
+    stored = defaultdict(list)
+    for item in indexes.list(INDEX_PREFIX):
+        stored[id_of(item.key)].append(item.key)
+    tasks = []
+    for file in files:
+        index = existing.get(file.key)
+        stamp = stamps.get(file.key)
+        if not (index and stamp and stamp.id in index.stamps):
+            tasks.append(_Task(file, index, stamp, stored[index_id(data, file.info, file.columns)]))
+    _stamps.revalidate(data, [task.file.info for task in tasks])
+    return tasks
+
+
 def _start_worker() -> None:
     """End this worker at Ctrl-C or with its parent, which loses only the file that it reads."""
 
@@ -132,21 +180,23 @@ def _start_worker() -> None:
     threading.Thread(target=exit_with_parent, daemon=True).start()
 
 
-def _index_files(build: Callable[[File], Index], files: list[File], jobs: int) -> dict[str, Index]:
+def _index_files(
+    build: Callable[[_Task], Index], tasks: list[_Task], jobs: int
+) -> dict[str, Index]:
     """Return the indexes that it could build, by file. Report progress."""
     built = {}
-    workers = min(jobs, max(len(files), 1))
+    workers = min(jobs, max(len(tasks), 1))
     pool = ProcessPoolExecutor(workers, multiprocessing.get_context("fork"), _start_worker)
     try:
-        tasks = {pool.submit(build, file): file for file in files}
-        for done, task in enumerate(as_completed(tasks), 1):
-            key = tasks[task].key
+        keys = {pool.submit(build, task): task.file.key for task in tasks}
+        for done, future in enumerate(as_completed(keys), 1):
+            key = keys[future]
             try:
-                built[key] = task.result()
+                built[key] = future.result()
                 outcome = f"{built[key].samples} samples"
             except (Error, ValueError) as error:
                 outcome = f"failed: {error}"
-            print(f"[{done}/{len(files)}] {key}: {outcome}", file=sys.stderr)
+            print(f"[{done}/{len(tasks)}] {key}: {outcome}", file=sys.stderr)
     except BrokenExecutor:
         raise Error("a worker has died; if memory ran out, continue with fewer --jobs") from None
     finally:
@@ -234,13 +284,14 @@ def _run(args: argparse.Namespace) -> None:
         with Client(args.index, writable="://" in args.index) as indexes:
             by_id = {index_id(data, file.info, file.columns): file.info for file in files}
             existing = list_indexes(indexes, by_id)
-            missing = [file for file in files if file.key not in existing]
-            built = _index_files(functools.partial(_index_file, data, indexes), missing, args.jobs)
+            tasks = _find_tasks(data, indexes, files, existing)
+            done = _index_files(functools.partial(_run_task, data, indexes), tasks, args.jobs)
             indexes.flush(INDEX_PREFIX)
-    if failed := [file.key for file in missing if file.key not in built]:
+    if failed := [task.file.key for task in tasks if task.file.key not in done]:
         raise Error(f"failed to index {len(failed)} of {len(files)} files, such as {failed[0]!r}")
-    samples = sum(index.samples for index in (existing | built).values())
-    print(f"{samples} samples; files: {len(built)} indexed, {len(existing)} already indexed")
+    samples = sum(index.samples for index in (existing | done).values())
+    built = sum(index != existing.get(key) for key, index in done.items())
+    print(f"{samples} samples; files: {built} indexed, {len(files) - built} already indexed")
 
 
 def _part(text: str) -> tuple[int, int]:

@@ -118,19 +118,42 @@ class DataModule(_DataModule):
         return dist.group.WORLD
 
     def setup(self, stage: str) -> None:
+        trainer: Any = self.trainer
+        if trainer and not any(isinstance(each, _CheckPadding) for each in trainer.callbacks):
+            trainer.callbacks = [_CheckPadding(), *trainer.callbacks]
         if stage != "fit":
             return
-        trainer: Any = self.trainer
-        options = self._options
+        options: dict[str, Any] = self._options | {"ignore_padding": True}
+        loader_class = _Loader
         if trainer.overfit_batches:
+            loader_class = _OverfittingLoader
             options = options | {"shuffle": False, "window": None, "allow_mixture_change": False}
-        self.loader = _Loader(self._dataset, group=self.group, **options)
+        self.loader = loader_class(self._dataset, group=self.group, **options)
         others = [each for each in trainer.callbacks if not isinstance(each, _TrackLoader)]
         trainer.callbacks = [_TrackLoader(self.loader), *others]  # before those that save
 
     def train_dataloader(self) -> DataLoader:
         # Lightning fetches ahead only from loaders without a length, so the position is exact.
         return self.loader
+
+
+class _CheckPadding(_Callback):
+    """Ends the passes of kvd's loaders, whose batches Lightning counts instead of exhausting."""
+
+    def on_validation_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        _end_passes(trainer, trainer.val_dataloaders)
+
+    def on_test_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        _end_passes(trainer, trainer.test_dataloaders)
+
+    def on_predict_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        _end_passes(trainer, trainer.predict_dataloaders)
+
+
+def _end_passes(trainer: Any, loaders: Any) -> None:
+    for loader in _package_of(trainer).utilities.CombinedLoader(loaders).flattened:
+        if isinstance(loader, DataLoader):
+            loader._padding.end_pass()
 
 
 class _TrackLoader(_Callback):
@@ -237,3 +260,9 @@ class _Loader(DataLoader):
                 state["position"] -= self.global_batch_size
             self.state_before_step = state
             yield batch
+
+
+class _OverfittingLoader(_Loader):
+    """Serves `overfit_batches`, which is meant to repeat only the first few batches."""
+
+    _allows_omissions = True

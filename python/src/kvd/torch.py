@@ -27,6 +27,7 @@ import torch.utils.data
 from numpy.typing import DTypeLike
 
 from . import _tar
+from ._classes import check_numbers
 from ._client import DEFAULT_TIMEOUT, Client, warn_of_skipped_names
 from ._compat import LOADER_STATE, check_state
 from ._errors import (
@@ -41,7 +42,7 @@ from ._images import Images
 from ._loader.failures import is_sample_error
 from ._loader.grouped import GroupedDataset
 from ._loader.job import placement
-from ._loader.layout import BaseDataset, advise_revisions, indexes_like
+from ._loader.layout import HAD_HIDDEN_FILES, BaseDataset, advise_revisions, indexes_like
 from ._loader.loader import DataLoader
 from ._loader.mixture import Mixture
 from ._loader.streams import unidentified_source
@@ -50,7 +51,7 @@ from ._outage import OutagePolicy
 from ._ranges import EncodedRange
 from ._samples import FileSamples, IndexedSamples, Selection, TokenSamples, open_indexes
 from ._selection import check_directories
-from ._sources import KeyList, Listing, Sample, Source
+from ._sources import KeyList, Listing, Part, Sample, Source, without_hidden
 from ._tensors import empty, load_safetensors, stream_safetensors
 from ._tokens import check_vocabulary
 from ._types import Duration, Info, Key, decode_key, encode_key, require_positive
@@ -116,7 +117,8 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
 
     Args:
         url: A URL such as "s3://bucket/prefix", or a `kvd.Client` of a URL or a namespace.
-        keys: A prefix to list, or an iterable of keys or of results of `Client.list`.
+        keys: A prefix to list, or an iterable of keys or of results of `Client.list`. The files
+            under a prefix do not include hidden ones, such as .DS_Store, .git/HEAD or README.md.
         transform: A function that is called as `transform(key, value)` and returns the sample. By
             default, the sample is the value itself. If the function raises an exception, the
             dataset raises a `BadSampleError` that names the key. However, errors of kvd, a system
@@ -173,6 +175,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         client = client._view(timeout_ns=self._outages.attempt_ns)
         chosen = encode_key(keys) if isinstance(keys, str | bytes) else KeyList(client, keys)
         prefix = chosen if isinstance(chosen, bytes) else chosen.prefix
+        self._listed_prefix = decode_key(chosen) if isinstance(chosen, bytes) else None
         if revision:
             client = self._outages.run(lambda: client.at(revision, prefix=prefix))
         self._has_fixed_revision = client.revision is not None
@@ -189,6 +192,11 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         self._use(self._outages.run(self._select, source))
         if isinstance(keys, str | bytes) and not source:
             raise NotFoundError(f"no keys start with {keys!r} in {client.namespace!r}")
+        if type(self._source) is Part and not self._source:
+            raise NotFoundError(
+                f"all keys that start with {keys!r} in {client.namespace!r} are hidden, such as "
+                f"{next(source.keys())!r}; to read them, pass a list of keys"
+            )
 
     def _open_prefix(self, client: Client, prefix: bytes) -> Source:
         if not client.origin:
@@ -206,7 +214,18 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
 
     def _select(self, source: Source) -> Source:
         """Return the keys of `source` that are samples, in the dataset's order."""
-        return source
+        if self._listed_prefix is None:
+            return source
+        return without_hidden(source, self._listed_prefix)
+
+    def _with_hidden(self, part: Part) -> Source:
+        """Return the samples of `part` with the hidden files, as some saved states have them."""
+        return part.whole
+
+    def _had_hidden_files(self, digest: str) -> bool:
+        if not isinstance(self._source, Part) or digest == self.digest:
+            return False
+        return self._outages.run(self._with_hidden, self._source).digest == digest
 
     def _use(self, source: Source) -> None:
         self._source = source
@@ -276,16 +295,23 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Raise `InvalidError` if the samples have changed since `state` was saved."""
         check_state(state)
+        if self._had_hidden_files(state["digest"]):
+            raise InvalidError(f"cannot resume: {HAD_HIDDEN_FILES}")
         if state["digest"] != self.digest:
             advice = advise_revisions([state["revision"]], [self.revision])
             raise InvalidError(f"cannot resume: the dataset's samples have changed{advice}")
 
     def _return_to(self, revision: str | None, digest: str) -> None:
-        if not revision or not self.revision or self._has_fixed_revision or digest == self.digest:
+        if digest == self.digest:
             return
         if not indexes_like(self, Dataset):
             return  # the subclass may keep labels by index, which would belong to other samples
-        source = self._outages.run(lambda: self._select(self._source.at(revision)))
+        source = self._source
+        if revision and self.revision and not self._has_fixed_revision:
+            source = self._outages.run(lambda: self._select(self._source.at(revision)))
+        # Hidden classes do not return, because the job's other splits would keep their labels.
+        if source.digest != digest and isinstance(source, Part) and not source.has_hidden_classes:
+            source = self._outages.run(self._with_hidden, source)
         if source.digest == digest:
             self._use(source)
 
@@ -430,7 +456,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     """Pairs of image and class index, from keys of the form ROOT/CLASS/NAME.
 
     This class replaces `torchvision.datasets.ImageFolder`, and has the same samples in the same
-    order.
+    order. However, hidden files are not samples, and hidden directories are not classes.
 
     To select the images, the dataset reads through all keys once. It does not keep the keys in
     memory, but only the ranges of the listing that it has selected.
@@ -445,20 +471,25 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         is_valid_file: A function that receives a key and returns whether the key is a sample. The
             default accepts the keys that end in one of the `extensions`.
         allow_empty: Accept classes that have no valid file.
-        all_files: Treat every file in the class directories as an image. In a cache namespace, the
-            dataset then reads no keys in advance, and the images of a class are in the order of
-            their keys.
+        classes: The names of all classes in the order of their indices, such as the `classes` of
+            the training split. They need not all have a directory. The default is the sorted
+            directories.
+        all_files: Treat every file in the class directories as an image, unless it is hidden. In a
+            cache namespace, the images of a class are then in the order of their keys.
         revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
         FileNotFoundError: There are no classes, or a class has no valid file.
         InvalidError: `root` has several splits, and there is no `is_valid_file` to choose files.
+            Or `classes` lacks one of the directories. Or there is no `classes`, and a class has
+            another index in a training split beside `root`, as it does if val/ lacks one of the
+            directories of train/.
     """
 
     extensions = (".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp")
 
     classes: list[str]
-    """The sorted names of the classes."""
+    """The names of the classes, in the order of their indices."""
     class_to_idx: dict[str, int]
 
     def __init__(
@@ -471,6 +502,7 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         is_valid_file: Callable[[str], bool] | None = None,
         allow_empty: bool = False,
         *,
+        classes: Iterable[str] | None = None,
         all_files: bool = False,
         revision: str | os.PathLike[str] | None = None,
         timeout: Duration | None = None,
@@ -481,6 +513,11 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
             raise InvalidError("all_files and is_valid_file are mutually exclusive")
         if callable(root):
             raise TypeError("the second argument is a directory; pass a function as transform=")
+        if isinstance(classes, str | set | frozenset):
+            raise TypeError("classes must be a list of names, in the order of their indices")
+        self._chosen_classes = None if classes is None else list(classes)
+        if self._chosen_classes and len(set(self._chosen_classes)) < len(self._chosen_classes):
+            raise InvalidError("classes has a name twice; give each class one index")
         root = os.fspath(root)
         self.root = root
         self.transform = transform
@@ -500,6 +537,11 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
             skip_invalid=skip_invalid,
             mix_splits=mix_splits,
         )
+        if classes is None:
+            client = self._source.client
+            if not self._has_fixed_revision:  # the dataset's own revision has only `root`
+                client = client._view(revision=b"")
+            self._outages.run(check_numbers, client, self._prefix, self.classes)
 
     def __getstate__(self) -> dict[str, Any]:
         state = super().__getstate__()
@@ -523,9 +565,15 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
                 client, prefix, is_image, remedy, has_classes=True, mix_splits=self._mix_splits
             )
 
+    def _find_images(self, source: Source, keep_hidden: bool) -> Images:
+        is_valid_file = None if self._all_files else self._is_valid_file or self._has_extension
+        return Images(source, self._prefix, is_valid_file, keep_hidden=keep_hidden)
+
+    def _with_hidden(self, part: Part) -> Source:
+        return self._find_images(part.whole, keep_hidden=True)
+
     def _select(self, source: Source) -> Source:
-        is_valid_file = self._is_valid_file or self._has_extension
-        images = Images(source, self._prefix, None if self._all_files else is_valid_file)
+        images = self._find_images(source, keep_hidden=False)
         where = f"{self.root!r} of {source.client.namespace!r}"
         if not images.class_sizes:
             raise FileNotFoundError(f"found no class directories in {where}")
@@ -533,7 +581,13 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         if empty and not self._allow_empty:
             raise FileNotFoundError(
                 f"found no valid file for the classes {', '.join(empty)} in {where}; "
-                "pass allow_empty=True to keep them, or is_valid_file to accept other files"
+                "remove the directories that are not classes, or pass is_valid_file to accept "
+                "other files, or allow_empty=True to give each of these classes an index"
+            )
+        chosen = self._chosen_classes
+        if chosen is not None and (unknown := sorted(images.class_sizes.keys() - set(chosen))):
+            raise InvalidError(
+                f"classes lacks the directories {unknown} of {where}; add them at its end"
             )
         return images
 
@@ -542,15 +596,16 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
         self._class_sizes = cast(Images, source).class_sizes
         self._samples = None
         vars(self).pop("targets", None)
-        if self.classes != list(self._class_sizes):
-            self.classes = list(self._class_sizes)
+        classes = list(self._chosen_classes or self._class_sizes)
+        if self.classes != classes:
+            self.classes = classes
             self.class_to_idx = {name: index for index, name in enumerate(self.classes)}
 
     @functools.cached_property
     def targets(self) -> list[int]:
         """The class index of each sample."""
-        sizes = enumerate(self._class_sizes.values())
-        return [target for target, size in sizes for _ in range(size)]
+        sizes = self._class_sizes.items()
+        return [self.class_to_idx[name] for name, size in sizes for _ in range(size)]
 
     @property
     def samples(self) -> tuple[tuple[str, int], ...]:
@@ -840,12 +895,14 @@ class TokenDataset(_FileDataset[T]):
         header: The number of bytes before the tokens in each file. By default, .npy files have
             NumPy's header, and other files have no header.
         vocab_size: The number of distinct tokens. Reading a token outside `range(vocab_size)` is an
-            error, which usually reveals a wrong `dtype` or `header`.
+            error, which usually reveals a wrong `dtype` or `header`. Without `vocab_size`, a file
+            that does not record its type is refused if it looks like the halves of wider tokens.
         pattern: As for `TarDataset`.
         revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
     Raises:
         NotFoundError: There are no token files.
+        InvalidError: The type of the tokens cannot hold `vocab_size` of them.
         FormatError: A file is compressed, has a damaged header, has another type than `dtype`, or
             is truncated. A .bin file that was truncated after a whole token looks like a shorter
             file, so this damage is not detected. When a .bin file is first read, its first bytes
@@ -902,6 +959,7 @@ class TokenDataset(_FileDataset[T]):
             self._stride,
             self._dtype,
             self._header,
+            self._vocab_size,
         )
 
     def _read(self, indices: Sequence[int]) -> list[Sample]:

@@ -137,6 +137,7 @@ class Trainer(transformers.Trainer):
             )
         # The Trainer counts steps itself, and leaves a pass open after its last batch.
         train_loader._informs_accelerate = False
+        train_loader._padding.must_be_read = False  # it fetches batches ahead of the optimizer
         self.train_loader = train_loader
         self.add_callback(_RecordState(train_loader))
 

@@ -68,21 +68,39 @@ def test_two_hosts_compute_each_value_once(fabric, job, transport):
 def test_guide(job, monkeypatch):
     for name, value in job.items():
         monkeypatch.setenv(f"KVD_{name.upper()}", str(value))
+    files = {name: name.encode() for name in "123"}
+    decoded = []
+
+    def decode_clip(file):
+        decoded.append(file)
+        return torch.full([3], float(file))
+
+    def run_job(encoder, names):
+        own = {"read_clip": files.get, "decode_clip": decode_clip, "device": "cpu"}
+        example = own | {"encoder": encoder}
+        exec(guide_block("python"), example)
+        with example["client"]:
+            latents = example["latents_of"](names)
+        clips = torch.tensor([[float(files[name])] * 3 for name in names])
+        torch.testing.assert_close(latents, encoder(clips))
+
     encoder = torch.nn.Linear(3, 5000)
-    loaded = []
+    run_job(encoder, ["1", "2"])
+    run_job(encoder, ["2", "3", "1"])
+    assert decoded == [b"1", b"2", b"3"]
+    files["2"] = b"7"
+    run_job(encoder, ["1", "2"])
+    assert decoded[3:] == [b"7"]
+    run_job(torch.nn.Linear(3, 5000), ["1", "2"])
 
-    def load_clip(name):
-        loaded.append(name)
-        return torch.full([3], float(name))
 
-    example = {"encoder": encoder, "load_clip": load_clip, "device": "cpu"}
-    exec(guide_block("python"), example)
-    with example["client"]:
-        first = example["latents_of"](["1", "2"])
-        second = example["latents_of"](["2", "3", "1"])
-    assert loaded == ["1", "2", "3"]
-    assert torch.equal(second[[2, 0]], first)
-    assert torch.allclose(second[1], encoder(load_clip("3")))
+def test_tuples_of_tensors(client, key):
+    keys = [f"{key}/a", f"{key}/b"]
+    embeddings = torch.rand(2, 2, 4)
+    with pytest.raises(kvd.InvalidError, match="tuple"):
+        client.get_or_compute(keys, lambda keys: (embeddings, torch.ones(2, 2, dtype=torch.bool)))
+    rows = client.get_or_compute(keys, lambda keys: embeddings.unbind())
+    assert torch.equal(torch.stack(rows), embeddings)
 
 
 def test_hits_and_misses_return_the_same(client, key):

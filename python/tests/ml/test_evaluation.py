@@ -9,9 +9,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import Subset
 
+import kvd
 from guide import run_example
 from kvd._loader.padding import InexactMetricError
-from kvd.torch import DataLoader, Dataset
+from kvd.torch import DataLoader, Dataset, Mixture
 from ranks import flatten, run_ranks
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
@@ -42,29 +43,145 @@ def check_accuracy(evaluate, sizes=SIZES):
     assert run_ranks(RANKS, run) == [pytest.approx(expected)] * RANKS
 
 
-def test_unread_padding_is_reported_once(caplog):
-    def warnings(consume, size=33, **options):
-        caplog.clear()
-        loader = DataLoader(range(size), BATCH_SIZE, group=dist.group.WORLD, **options)
+def is_refused(consume, size=33, **options):
+    loader = DataLoader(range(size), BATCH_SIZE, group=dist.group.WORLD, **options)
+    try:
+        consume(loader)
+    except kvd.InvalidError as error:
+        assert "loader.padding" in str(error) and "ignore_padding=True" in str(error)
+        assert [loader.padding for _ in loader], "the loader must stay usable"
+        return True
+    return False
+
+
+def test_a_metric_that_counts_padding_is_refused_on_every_rank():
+    def evaluate(loader):
+        for batch in loader:
+            dist.all_reduce(batch.sum())
+
+    def count_batches(loader):
+        optimizer = torch.optim.SGD(classifier().parameters())
         for _ in range(2):
-            consume(loader)
-        del loader
-        return caplog.text.count("loader.padding;")
+            list(itertools.islice(loader, len(loader)))
+            optimizer.step()  # training between two evaluations excuses neither
 
-    def read_padding(loader):
-        return [loader.padding for _ in loader]
-
-    def stop_at_last_batch(loader):  # as Lightning does
-        return loader.epoch or list(itertools.islice(loader, len(loader)))
+    def forget_later(loader):
+        assert [loader.padding for _ in loader]
+        evaluate(loader)
 
     def run():
-        assert not warnings(list, size=32)
-        assert not warnings(list, shuffle=True)
-        assert not warnings(list, drop_last=True)
-        assert not warnings(read_padding)
-        return warnings(list), warnings(stop_at_last_batch)
+        assert [is_refused(evaluate, size) for size in SIZES] == [True, True, False, True]
+        assert is_refused(count_batches)
+        assert is_refused(forget_later)
 
-    assert run_ranks(RANKS, run) == [(0, 0), (1, 1)]
+    run_ranks(RANKS, run)
+
+
+@pytest.mark.parametrize("size", [33, 3])
+@pytest.mark.parametrize("reads_padding", [False, True])
+def test_a_loop_that_counts_its_batches_fails_at_exit(reads_padding, size):
+    def run():
+        loader = DataLoader(range(size), BATCH_SIZE, group=dist.group.WORLD)
+        steps = len(loader)
+        if dist.get_rank() == 0:
+            next(iter(loader))
+        return [reads_padding and loader.padding for _ in itertools.islice(loader, steps)]
+
+    run_ranks(RANKS, run, exit_code=0 if reads_padding else 1)
+
+
+def test_a_data_module_is_set_up_for_testing_without_a_trainer():
+    import kvd.lightning
+
+    data = kvd.lightning.DataModule(range(3))
+    data.setup("test")
+    assert not hasattr(data, "loader")
+
+
+def test_passes_that_are_not_distorted_by_padding_are_accepted():
+    def train(loader, accumulation=1):
+        optimizer = torch.optim.SGD(classifier().parameters())
+        for _ in range(2):
+            for step, _ in enumerate(loader, 1):
+                if step % accumulation == 0 or step == len(loader):
+                    optimizer.step()
+
+    def read_last(loader):
+        return [loader.padding for step, _ in enumerate(loader, 1) if step == len(loader)]
+
+    def look_and_evaluate(loader):
+        if dist.get_rank() == 0:
+            next(iter(loader))
+        return [loader.padding for _ in loader]
+
+    def run():
+        for size in SIZES:
+            for consume in train, lambda loader: train(loader, 99), read_last, look_and_evaluate:
+                assert not is_refused(consume, size)
+        for option in "shuffle", "drop_last", "ignore_padding":
+            assert not is_refused(list, **{option: True})
+        assert not is_refused(lambda loader: [list(itertools.islice(loader, 2)) for _ in "ab"])
+
+        class Damaged(list):
+            def __getitem__(self, index):
+                return 1 // index
+
+        loader = DataLoader(Damaged(range(32)), 4, group=dist.group.WORLD, max_bad_samples=1)
+        assert len(flatten(loader)) == 16
+
+    run_ranks(RANKS, run)
+
+
+def test_watching_optimizers_does_not_recompile_them():
+    def run():
+        model = classifier()
+        optimizer = torch.optim.SGD(model.parameters())
+        step = torch.compile(lambda: optimizer.step(), backend="eager")
+        with torch._dynamo.config.patch(error_on_recompile=True):
+            for _ in DataLoader(range(33), BATCH_SIZE, group=dist.group.WORLD):
+                model(torch.ones(2)).sum().backward()
+                step()
+
+    run_ranks(RANKS, run)
+
+
+@pytest.mark.parametrize("stage", ["fit", "validate", "test"])
+def test_lightning_refuses_to_log_padding(stage):
+    import kvd.lightning
+    from lightning_job import Recorder, quiet_trainer
+
+    class Data(kvd.lightning.DataModule):
+        def val_dataloader(self):
+            return DataLoader(range(33), BATCH_SIZE, group=self.group)
+
+        test_dataloader = val_dataloader
+
+    class Module(Recorder):
+        def validation_step(self, batch):
+            self.log("mean", batch.float().mean(), sync_dist=True)
+
+        test_step = validation_step
+
+    def run():
+        trainer = quiet_trainer(devices=RANKS, max_epochs=1)
+        with pytest.raises(kvd.InvalidError, match=r"loader\.padding"):
+            getattr(trainer, stage)(Module(), datamodule=Data(range(RANKS), shuffle=True))
+
+    run_ranks(RANKS, run)
+
+
+def test_lightning_trains_without_shuffling():
+    import kvd.lightning
+    from lightning_job import Recorder, quiet_trainer
+
+    def run():
+        mixture = Mixture([range(100), range(11)], [1, 1])
+        for dataset, options in (range(3), {}), (mixture, {"overfit_batches": 1}):
+            trainer = quiet_trainer(devices=RANKS, max_epochs=2, **options)
+            trainer.fit(Recorder(), kvd.lightning.DataModule(dataset, batch_size=BATCH_SIZE))
+            assert trainer.global_step == 2
+
+    run_ranks(RANKS, run)
 
 
 def test_plain_loop_with_fsdp(monkeypatch):

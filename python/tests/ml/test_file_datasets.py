@@ -326,6 +326,55 @@ def test_the_type_of_tokens_must_be_that_in_megatrons_index(files, write):
     assert old[0].tolist() == [7, 70000]  # the new index does not describe the cached version
 
 
+@pytest.mark.parametrize(("dtype", "largest"), [("u1", 256), ("<i2", 32768), ("<u2", 65536)])
+def test_the_vocabulary_must_fit_the_type(files, write, dtype, largest):
+    write({"a.bin": bytes(8)})
+    assert len(TokenDataset(files, length=1, dtype=dtype, vocab_size=largest))
+    with pytest.raises(kvd.InvalidError, match=f"{largest + 1} tokens does not fit"):
+        TokenDataset(files, length=1, dtype=dtype, vocab_size=largest + 1)
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "stored", "half", "header"),
+    [
+        (0, 128_256, "uint32", "uint16", 0),
+        (0, 262_144, "uint32", "uint16", 8192),
+        (0, 4, "uint32", "uint16", 0),
+        (-50_000, 50_000, "int32", "int16", 0),  # as in the guide's recipe for packing
+        (0, 50_257, "int64", "int32", 0),
+    ],
+)
+def test_halves_of_tokens_are_refused(files, write, low, high, stored, half, header):
+    tokens = np.random.default_rng(SEED).integers(low, high, 3000).astype(stored)
+    write({"a.bin": bytes(header + 64), "b.bin": bytes(header) + tokens.tobytes()})
+    options = {"length": 8, "header": header}
+    with pytest.raises(kvd.FormatError, match=rf"'b\.bin'.*dtype=.{stored}."):
+        TokenDataset(files, "b", dtype=half, **options)
+    with pytest.raises(kvd.FormatError, match=r"'b\.bin' seems to have wider tokens"):
+        read_all(TokenDataset(files, dtype=half, **options))
+    assert TokenDataset(files, "b", dtype=stored, **options)[0].tolist() == tokens[:8].tolist()
+
+
+def test_tokens_that_only_resemble_halves_are_read(files, write):
+    rng = np.random.default_rng(SEED)
+    alternating = np.column_stack([np.arange(100, 200), np.ones(100)]).astype("<u2").ravel()
+    write(
+        {f"small/{n}.bin": rng.integers(n, size=500, dtype="<u2").tobytes() for n in range(1, 40)}
+    )
+    write({"plain/a.bin": alternating.tobytes(), "numpy/a.npy": npy_of(alternating)})
+    write({"llm/a.bin": llm_c_file(alternating)})
+    write({"trove/a.ds": alternating.tobytes(), "trove/a.ds.metadata": b"gpt2|2\r\n200"})
+    assert len(read_all(TokenDataset(files, "small/", length=500, dtype="uint16"))) == 39
+    for prefix, options in [
+        ("plain/", {"vocab_size": 200}),
+        ("numpy/", {}),
+        ("llm/", {"header": 1024}),
+        ("trove/", {}),
+    ]:
+        dataset = TokenDataset(files, prefix, length=200, dtype="uint16", **options)
+        assert dataset[0].tolist() == alternating.tolist()
+
+
 def test_refusals(files, write, client, key, index_url):
     write({"a.bin": bytes(8), "b.txt": b"", "c.tgz": b""})
     options = {"length": 2, "dtype": "uint8"}
@@ -347,6 +396,7 @@ def test_refusals(files, write, client, key, index_url):
 
 
 def test_no_file_is_added_or_left_out_silently(files, write, caplog):
+    caplog.set_level("INFO", "kvd")
     names = "train/a.bin", "train/.old/a.bin", "train/._a.bin", "train/b.npz", "train_held/a.bin"
     write({name: bytes([number]) for number, name in enumerate(names)})
     options = {"length": 1, "dtype": "uint8"}
@@ -443,7 +493,7 @@ def test_an_index_that_does_not_fit_is_an_error(files, indexed, kind):
     name, data = ("a.tar", numbered_tar(range(9))) if kind is TarDataset else ("a.jsonl", lines)
     url = indexed({name: data})
     with kvd.Client(url, writable=True) as indexes:
-        (index_key,) = (item.key for item in indexes.list())
+        (index_key,) = (item.key for item in indexes.list() if item.size)
         good, runs = np.split(np.frombuffer(indexes.get(index_key), "<i8"), [10])
         step = good[1]
         forgeries = [

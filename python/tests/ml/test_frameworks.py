@@ -287,7 +287,7 @@ def test_lightning(data, tmp_path):
 
     class WithValidation(DataModule):
         def val_dataloader(self):
-            return DataLoader(range(13), group=self.group)
+            return DataLoader(range(13), group=self.group, ignore_padding=True)
 
     def train(batch_size, checkpoint=None, workers=0, **options):
         module = Module()

@@ -50,6 +50,22 @@ def test_datasets_ask_for_nothing_above_their_grant(bucket, nodes):
     assert denials(nodes) > 0
 
 
+def test_a_training_split_counts_only_if_the_token_covers_it(bucket, nodes):
+    for name in "train/cat/0.png", "train/dog/0.png", "val/dog/0.png":
+        bucket.put(f"own/{name}", b"1", {})
+        bucket.put(f"shared/{name}", b"1", {})
+    options = nodes.grant("job", "s3://bucket/own/val:read")
+    with kvd.Client("s3://bucket/own/val", **options) as data:
+        assert ImageFolder(data).targets == [0]
+    assert denials(nodes) == 0
+    options = nodes.grant("all", "s3://bucket/shared:read")
+    with (
+        kvd.Client("s3://bucket/shared/val", **options) as data,
+        pytest.raises(kvd.InvalidError, match="classes="),
+    ):
+        ImageFolder(data)
+
+
 def test_card_above_is_read_if_the_token_covers_it(bucket, nodes, tmp_path):
     bucket.put("team/README.md", b"---\nconfigs: [en, de]\n---\n", {})
     for name in "en/0.bin", "de/0.bin":

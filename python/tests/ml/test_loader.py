@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -195,7 +196,7 @@ def test_a_failed_batch_is_not_skipped(client, data, dataset, workers):
 def test_resume_refuses_other_batches(client, data, dataset):
     def mix(first=dataset, second=dataset, seed=0, weights=(3, 1)):
         part, _ = random_split(first, [80, 21], torch.Generator().manual_seed(seed))
-        return Mixture([part + second, range(9)], weights)
+        return Mixture([part + second, range(9)], weights, samples=190)
 
     changed = Dataset(client, reversed(data))
     state = shuffled(mix()).state_dict()
@@ -464,3 +465,21 @@ def test_subclasses(client, key, data, requests, kind):
     assert flatten(kind(Reversed(client, key, number), 10)) == list(range(100, -1, -1))
     client.delete(list(data)[20])
     assert flatten(kind(dataset, 8)) == [1 if i == 20 else -i for i in range(101)]
+
+
+def test_a_mixture_that_would_never_read_some_samples_is_refused():
+    parts = [range(100), range(100, 110)]
+    mixture = Mixture(parts, [1, 1])
+    for dataset, shuffle in [
+        (mixture, False),
+        (Mixture([mixture], [1], samples=999), False),
+        (mixture + range(5), True),
+        (Mixture([mixture]), True),
+    ]:
+        with pytest.raises(kvd.InvalidError, match="never read 45 of its 110 samples") as raised:
+            DataLoader(dataset, shuffle=shuffle)
+    enough, same = map(int, re.findall("samples=([0-9]+)", str(raised.value)))
+    for samples, distinct in (enough, 110), (enough - 1, 109), (same, 65):
+        assert len(set(flatten(DataLoader(Mixture(parts, [1, 1], samples=samples))))) == distinct
+    assert len(flatten(DataLoader(Mixture([range(6), range(6)], [1, 1])))) == 12
+    assert len(flatten(DataLoader(Mixture([mixture], [1]), shuffle=True))) == 110

@@ -81,7 +81,8 @@ def draw_dataset(corpus, seed):
     code = rng.choice([code, Subset(code, range(3, 20)), code + code])
     weights = [rng.choice([1, 3, 0.1 + rng.random()]) for _ in range(3)]
     flat = Mixture([web, code, objects], weights, samples=rng.randint(20, 150))
-    nested = Mixture([objects, Mixture([code, web], weights[1:])], weights[:2])
+    inner = Mixture([code, web], weights[1:], samples=rng.randint(20, 150))
+    nested = Mixture([objects, inner], weights[:2], samples=rng.randint(20, 150))
     return rng.choice([web, Mixture([code, web]), flat, flat, nested])
 
 
@@ -203,7 +204,7 @@ def test_the_last_step():
             if drop_last and size < 12:
                 continue
             options = {"group": dist.group.WORLD}
-            ours = DataLoader(range(size), 4, drop_last=drop_last, **options)
+            ours = DataLoader(range(size), 4, drop_last=drop_last, ignore_padding=True, **options)
             shares = []
             for rank in range(3):
                 sampler = DistributedSampler(range(size), 3, rank, False, drop_last=drop_last)

@@ -45,7 +45,8 @@ def owners_of(dataset):
 def test_steps_are_the_same_across_resumes(dataset, monkeypatch):
     def check(rng):
         subset = Subset(dataset, rng.sample(range(SAMPLES), rng.randint(27, SAMPLES)))
-        data = rng.choice([dataset, subset, subset + dataset, Mixture([subset, dataset], [3, 1])])
+        mixture = Mixture([subset, dataset], [3, 1], samples=len(subset) + len(dataset))
+        data = rng.choice([dataset, subset, subset + dataset, mixture])
         options = {name: rng.random() < 0.5 for name in ("shuffle", "drop_last")}
         options |= {"group": dist.group.WORLD, "collate_fn": list}
         options |= {"allow_batch_change": True}

@@ -415,19 +415,42 @@ def test_a_wrong_url_gets_the_accepted_names(write, key):
 
 
 @pytest.mark.parametrize("load", [load_safetensors, kvd.torch.stream_safetensors])
-def test_tensor_that_the_index_omits_is_named(origin, key, write, caplog, load):
-    url = f"file://{origin}/{key}"
-    files = sharded({name: random_tensor((2,)) for name in ("a", "b", "lm_head")}, 2)
-    write(files)
-    assert len(dict(load(url))) == 3
-    assert not caplog.messages
+def test_tensor_that_the_index_omits_is_loaded(origin, key, load):
+    from transformers import GPT2Config, GPT2LMHeadModel
 
-    index = json.loads(files[INDEX])
-    shard = index["weight_map"].pop("lm_head")
-    write({INDEX: json.dumps(index).encode()})
-    assert dict(load(url, names=["a"])).keys() == {"a"}
-    assert not caplog.messages
-    assert dict(load(url)).keys() == {"a", "b"}
-    (warning,) = caplog.messages
-    assert "'lm_head'" in warning
-    assert shard in warning
+    directory, url = origin / key, f"file://{origin}/{key}"
+    config = GPT2Config(vocab_size=64, n_embd=8, n_layer=2, n_head=1, n_positions=8)
+    GPT2LMHeadModel(config).save_pretrained(directory, max_shard_size="4KB")
+    index = json.loads((directory / INDEX).read_text())
+    everything = set(index["weight_map"])
+    omitted = "transformer.h.0.attn.c_attn.weight"
+    del index["weight_map"][omitted]
+    (directory / INDEX).write_text(json.dumps(index))
+
+    theirs = GPT2LMHeadModel.from_pretrained(directory).state_dict()
+    ours = dict(load(url))
+    assert ours.keys() == everything
+    assert all(torch.equal(tensor, theirs[name]) for name, tensor in ours.items())
+    assert torch.equal(dict(load(url, names=iter([omitted])))[omitted], theirs[omitted])
+    with pytest.raises(kvd.NotFoundError, match="no tensor 'absent'"):
+        dict(load(url, names=["absent"]))
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_hidden_files_are_not_weights(origin, key, write, shards):
+    tensors = {name: random_tensor((2,)) for name in "ab"}
+    files = sharded(tensors, shards)
+    write(files | {f"._{name}": b"\0\5\x16\7 Mac OS X" for name in [*files, "model.safetensors"]})
+    assert load_safetensors(f"file://{origin}/{key}").keys() == tensors.keys()
+
+
+def test_index_as_windows_saves_it(origin, key, write):
+    url = f"file://{origin}/{key}"
+    files = sharded({name: random_tensor((2,)) for name in "aé"}, 2)
+    text = json.dumps(json.loads(files[INDEX]), indent=2, ensure_ascii=False).replace("\n", "\r\n")
+    write(files | {INDEX: text.encode("utf-8-sig")})
+    assert load_safetensors(url).keys() == set("aé")
+    for encoding in "utf-16", "cp1252":
+        write({INDEX: text.encode(encoding)})
+        with pytest.raises(kvd.FormatError, match=r"index\.json .*not UTF-8"):
+            load_safetensors(url)

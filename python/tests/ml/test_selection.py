@@ -532,23 +532,12 @@ def test_a_split_may_have_several_entries_in_a_card(root, write):
 
 
 def test_the_card_of_a_revision_is_awaited(root, write, monkeypatch):
-    monkeypatch.setattr("kvd._selection._CARD_TIMEOUT_NS", 1)
+    monkeypatch.setattr("kvd._card_search._CARD_TIMEOUT_NS", 1)
     write_with_card(write, *WIKIPEDIA)
     with kvd.Client(f"file://{root}") as client:
         client.tag("v1")
         with pytest.raises(kvd.InvalidError, match="configurations"):
             Dataset(client, revision="v1")
-
-
-def test_a_card_that_cannot_be_read_is_reported(root, write, monkeypatch, caplog):
-    def fail(client, directory):
-        raise kvd.OriginArchivedError(f"{directory}README.md is archived")
-
-    monkeypatch.setattr(kvd.Client, "_open_above", fail)
-    write({"data/0.bin": b"1", "data/1.bin": b"2"})
-    with caplog.at_level("WARNING"):
-        TokenDataset(f"file://{root}/data", length=1, dtype="uint8")
-    assert "README.md is archived" in caplog.text
 
 
 def test_a_revision_outlives_its_card(root, write):
@@ -564,7 +553,7 @@ def test_a_revision_outlives_its_card(root, write):
 
 
 def test_a_cached_revision_needs_no_card_while_the_bucket_is_down(s3, s3_url, write, monkeypatch):
-    monkeypatch.setattr("kvd._selection._CARD_TIMEOUT_NS", 10**9 // 2)
+    monkeypatch.setattr("kvd._card_search._CARD_TIMEOUT_NS", 10**9 // 2)
     write({"a/0.bin": b"1", "a/1.bin": b"2"})
     with kvd.Client(f"{s3_url}/a") as client:
         client.tag("v1")
@@ -635,7 +624,7 @@ def test_a_split_is_not_joined_with_other_samples(root, write, names, is_mixed):
     refusal = pytest.raises(kvd.InvalidError, match=r"mix splits, such as .*mix_splits=True")
     with refusal if is_mixed else contextlib.nullcontext():
         Dataset(f"file://{root}")
-    assert len(Dataset(f"file://{root}", mix_splits=True)) == len(names)
+    assert len(Dataset(f"file://{root}", mix_splits=True)) == len(set(names) - {"README.md"})
 
 
 @pytest.mark.parametrize(

@@ -142,11 +142,9 @@ def test_image_folder_matches_torchvision(cache, origin, images, options):
     assert next(iter(DataLoader(ours, 99, collate_fn=list))) == list(theirs)
 
 
-def test_image_folder_of_all_files(cache, origin, images, monkeypatch):
-    theirs = torchvision.datasets.ImageFolder(images, is_valid_file=lambda _: True)
-    with monkeypatch.context() as patch:
-        patch.delattr("kvd._images._scan")
-        ours = kvd.torch.ImageFolder(cache, images.name, loader=io.BytesIO.read, all_files=True)
+def test_image_folder_of_all_files(cache, origin, images):
+    theirs = torchvision.datasets.ImageFolder(images, is_valid_file=lambda name: "/." not in name)
+    ours = kvd.torch.ImageFolder(cache, images.name, loader=io.BytesIO.read, all_files=True)
     assert (ours.classes, ours.targets) == (theirs.classes, theirs.targets)
     assert {(str(origin / key), target) for key, target in ours.samples} == set(theirs.samples)
     assert list(ours) == [((origin / key).read_bytes(), target) for key, target in ours.samples]

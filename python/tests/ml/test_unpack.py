@@ -187,7 +187,7 @@ def test_damaged_files_are_named(unpack, origin, key, capsys):
         unpack(files | {"good.parquet": parquet})
     progress = capsys.readouterr().err
     assert [name for name in files if f"{name}: failed" not in progress] == []
-    assert len(list((origin / f"{key}-index/offsets").iterdir())) == 2
+    assert len(list((origin / f"{key}-index/offsets").iterdir())) == 3  # with the stamp
 
 
 @pytest.mark.parametrize(

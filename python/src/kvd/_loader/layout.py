@@ -19,7 +19,13 @@ from .._permutation import Spans
 from .._samples import FileSamples
 from .._sources import Sample, Source
 from .grouped import GroupedDataset
-from .mixture import Mixture, group_by, locate
+from .mixture import Mixture, check_no_omissions, group_by, locate
+
+HAD_HIDDEN_FILES = (
+    "the state is from a version of kvd that took hidden files or directories, such as .DS_Store, "
+    "for samples or classes, so the samples or their labels would shift; resume with that version, "
+    "or load the model without this state"
+)
 
 
 class BaseDataset(abc.ABC):
@@ -36,6 +42,10 @@ class BaseDataset(abc.ABC):
     @abc.abstractmethod
     def _return_to(self, revision: str | None, digest: str) -> None:
         """Switch to `revision`, if that is allowed and gives the dataset this digest."""
+
+    @abc.abstractmethod
+    def _had_hidden_files(self, digest: str) -> bool:
+        """Report whether `digest` is that of the dataset's samples together with hidden files."""
 
     @abc.abstractmethod
     def _load_from(
@@ -76,6 +86,10 @@ class Node(abc.ABC):
 
     @abc.abstractmethod
     def ids(self, indices: Indices) -> Indices: ...
+
+    def check_complete(self, is_shuffled: bool) -> None:
+        """Raise `InvalidError` if a mixture would leave out the same samples in every epoch."""
+        return
 
     def spans(self, window: int) -> Spans:
         """Return runs of consecutive IDs that cover the samples, in the order of their indices."""
@@ -161,7 +175,14 @@ class Selection(Node):
 class Combination(Node):
     """A `Mixture` or `ConcatDataset`."""
 
-    def __init__(self, children: list[Node], weights: Sequence[float] | None, size: int) -> None:
+    def __init__(
+        self,
+        children: list[Node],
+        weights: Sequence[float] | None,
+        size: int,
+        has_chosen_size: bool = False,
+    ) -> None:
+        self._has_chosen_size = has_chosen_size
         self.children = children
         self.weights = weights
         self.size = size
@@ -184,6 +205,13 @@ class Combination(Node):
         if self.weights:
             return super().spans(window)
         return Spans.join([child.spans(window) for child in self.children])
+
+    def check_complete(self, is_shuffled: bool) -> None:
+        # Only a weighted mixture shuffles each of its datasets; see `shuffled` in order.py.
+        for child in self.children:
+            child.check_complete(is_shuffled and bool(self.weights))
+        if self.weights and not is_shuffled and not self._has_chosen_size:
+            check_no_omissions(self._sizes, self.weights)
 
 
 class Layout:
@@ -211,7 +239,8 @@ class Layout:
         wrapper: Any = dataset
         if indexes_like(wrapper, Mixture):
             children = [self._add(child, is_fixed) for child in wrapper.datasets]
-            return Combination(children, wrapper.weights, len(wrapper))
+            has_chosen_size = wrapper._samples is not None
+            return Combination(children, wrapper.weights, len(wrapper), has_chosen_size)
         # PyTorch's wrappers keep indices or lengths, which would be wrong in another revision.
         if indexes_like(wrapper, ConcatDataset):
             children = [self._add(child, is_fixed=True) for child in wrapper.datasets]
@@ -247,6 +276,13 @@ class Layout:
             revision if revision and source._source.dataset_client._pool.cluster else None
             for source, revision in zip(self.sources, self.revisions, strict=True)
         ]
+
+    def had_hidden_files(self, digests: Sequence[str]) -> bool:
+        """Report whether one of the saved digests of the sources includes hidden files."""
+        return any(
+            isinstance(source, BaseDataset) and source._had_hidden_files(digest)
+            for source, digest in zip(self.sources, digests, strict=False)
+        )
 
     def return_to(self, revisions: Sequence[str | None], digests: Sequence[str]) -> None:
         """Switch the first sources to saved revisions where that is safe, outdating the layout."""

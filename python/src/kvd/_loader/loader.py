@@ -25,7 +25,7 @@ from .cache import Hints, LoopTimer, agree_on_owners
 from .epochs import EpochCheck
 from .failures import Failure, OutOfStepError, break_cycle
 from .job import Job, placement
-from .layout import BaseDataset, Layout, advise_revisions
+from .layout import HAD_HIDDEN_FILES, BaseDataset, Layout, advise_revisions
 from .order import Component, components_of, continued
 from .padding import AcceleratePass, Padding
 from .plan import Cursor, Options, Plan
@@ -92,6 +92,9 @@ class DataLoader:
             Pass this argument if some ranks do not create the loader, such as the middle stages of
             a pipeline.
         drop_last: Omit the last step of an epoch unless all of that step's batches are full.
+        ignore_padding: Allow a pass without `shuffle` that neither reads `padding` nor steps an
+            optimizer of PyTorch. Pass this if the pass computes no metric, for example because it
+            only fills a cache.
         window: The number of bytes to shuffle at a time, for tar, JSON Lines, Parquet or token
             files that are larger than the cache. The datasets of a mixture share the window. The
             nodes fetch the next window while the job reads the current window, so use at most a
@@ -119,10 +122,12 @@ class DataLoader:
     Raises:
         RevisionMismatchError: The peers have different samples, and cannot move to one revision.
         InvalidError: The peers differ in something else that determines the batches, such as
-            `seed`. Or `group` is missing, or an option cannot be used with the dataset.
+            `seed`. Or `group` is missing, or an option cannot be used with the dataset. Or a
+            `Mixture` that is not shuffled would never read some of its samples.
     """
 
     _informs_accelerate = True
+    _allows_omissions = False
 
     def __init__(
         self,
@@ -134,6 +139,7 @@ class DataLoader:
         group: dist.ProcessGroup | None = None,
         peers: dist.ProcessGroup | None = None,
         drop_last: bool = False,
+        ignore_padding: bool = False,
         window: int | None = None,
         local: bool = False,
         allow_batch_change: bool = False,
@@ -149,8 +155,7 @@ class DataLoader:
         self._torch_options = {"num_workers": num_workers, **options}
         self._is_batched = batch_size is not None
         self._collate = _collate_of(options.get("collate_fn"), self._is_batched)
-        self._padding = Padding(must_be_read=not shuffle)
-        weakref.finalize(self, self._padding.end_batch)  # the caller need not ask for another batch
+        self._padding = Padding(must_be_read=not shuffle and not ignore_padding)
         self._owners: OwnerMap | None = None
         self._size_at_len: int | None = None  # the dataset's, when __len__ was last called
         self._options = Options(
@@ -212,8 +217,10 @@ class DataLoader:
         to replace bad samples. A batch can consist entirely of padding. Code that fetches batches
         ahead of their use must read this property right after it fetches each batch.
 
-        A loader that does not shuffle warns once if a batch has padding and nothing reads this
-        property for that batch.
+        Without `shuffle`, a pass whose last step has padding on any rank raises `InvalidError` at
+        its end, on each rank that has neither read this property nor stepped an optimizer during
+        the pass. A loop that stops by counting the batches gets the error from its next pass, or
+        else the process fails at exit. See also `ignore_padding`.
         """
         return torch.from_numpy(self._padding.read())
 
@@ -241,6 +248,7 @@ class DataLoader:
         """Return the number of batches that each rank gets in a whole epoch."""
         plan = self._pipeline.plan
         self._size_at_len = plan.size
+        self._padding.is_counted = True
         return plan.steps(Cursor(0, 0))
 
     def __iter__(self) -> Iterator[Any]:
@@ -328,6 +336,8 @@ class DataLoader:
         old = [Component(*fields) for fields in state["components"]]
         new = components_of(layout.root, self._options.window)
         if layout.root.digest != state["dataset"]:
+            if layout.had_hidden_files(state["digests"]):
+                raise InvalidError(f"cannot resume: {HAD_HIDDEN_FILES}")
             if not (self._options.shuffle and _begins_with(new, old)):
                 raise InvalidError(f"cannot resume: {_describe_change(state, layout)}")
             if not self._allow_mixture_change:
@@ -357,6 +367,8 @@ class DataLoader:
         components: list[Component] | None = None,
         is_extended: bool = False,
     ) -> _Pipeline:
+        if not self._allows_omissions:
+            layout.root.check_complete(self._options.shuffle)
         plan = Plan(layout, self._options, self._job.rank, self._owners, components)
         progress = Progress(plan.size, self._options.shuffle, restored, is_extended)
         options = self._torch_options | {"collate_fn": self._collate}
@@ -596,22 +608,24 @@ class _Pass(Iterator[Any]):
 
     def _begin(self, pipeline: _Pipeline) -> None:
         plan, progress = pipeline.plan, pipeline.progress
+        self._padding.check_previous_pass()
         self._start = progress.start
         self._steps = range(plan.steps(self._start))
         self._token = progress.begin()
         weakref.finalize(self, progress.abandon, self._token)
         pipeline.epoch_check.begin(self._start.epoch)
         pipeline.skipped = 0
-        self._padding.begin_pass()
+        has_padding = bool(self._steps and plan.unpadded(self._start, self._steps[-1]))
+        self._padding.begin_pass(has_padding)
         if self._informs_accelerate:
             self._accelerate = AcceleratePass(self._padding)
             weakref.finalize(self, self._accelerate.close)  # the caller may abandon the pass
 
     def _end(self, pipeline: _Pipeline) -> None:
         pipeline.progress.end(self._token)
-        self._padding.end_batch()
         if self._accelerate:
             self._accelerate.close()
+        self._padding.end_pass()
 
     def _fetch(
         self, pipeline: _Pipeline, batches: Iterator[Batch] | None
@@ -648,7 +662,7 @@ class _Pass(Iterator[Any]):
         pipeline.skipped += len(batch.bad_samples)
         mask = plan.padding(self._start, step)
         mask[batch.replaced] = True
-        self._padding.begin_batch(mask)
+        self._padding.begin_batch(mask, is_last)
         if is_last and self._accelerate:
             remainder = plan.unpadded(self._start, step) if self._gathers_step else 0
             self._accelerate.reach_end(remainder, self._gathers_step and not batch.replaced)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import math
 import operator
 from collections import defaultdict
@@ -44,6 +45,9 @@ class Mixture(torch.utils.data.Dataset[T]):
         weights: Each dataset's share of the samples, as positive numbers with any sum. Without
             weights, the datasets are concatenated.
         samples: The length of a weighted mixture. The default is the sum of the datasets' lengths.
+            Unless the mixture is shuffled, that length may never reach some samples. For example,
+            datasets of 100 and 10 samples with equal weights supply 55 samples each. The loader
+            refuses such a mixture unless you pass `samples`.
     """
 
     def __init__(
@@ -119,6 +123,26 @@ def locate(
         return parts, indices - starts[parts]
     parts, counts = _unshuffled(weights)(indices)
     return parts, counts % np.array(sizes)[parts]
+
+
+def check_no_omissions(sizes: Sequence[int], weights: Sequence[float]) -> None:
+    """Raise `InvalidError` if an unshuffled mixture of the default length lacks some samples."""
+    interleaving = _unshuffled(weights)
+
+    def omitted(length: int) -> int:
+        counts = interleaving.counts(length)
+        return sum(max(size - counts[part], 0) for part, size in enumerate(sizes))
+
+    length = sum(sizes)
+    if not omitted(length):
+        return
+    enough = bisect.bisect_left(range(1 << 62), True, key=lambda each: not omitted(each))
+    raise InvalidError(
+        f"a Mixture that is not shuffled would never read {omitted(length)} of its {length} "
+        "samples; pass shuffle=True, and do not put the mixture inside a concatenation. Or omit "
+        f"its weights to read each sample once, or choose its length: samples={enough} reads all "
+        f"samples, and samples={length} keeps the omission"
+    )
 
 
 def _unshuffled(weights: Sequence[float]) -> Interleaving:
