@@ -50,6 +50,32 @@ def test_exception_in_fsspec_open(fs, path, error, mode, codec, caplog):
     assert f"closed during {type(error).__name__}" in caplog.text
 
 
+@pytest.mark.parametrize("cache", ["simplecache", "filecache"])
+@pytest.mark.parametrize("opener", ["fsspec.open", "fs.open"])
+def test_exception_behind_a_cache(fs, path, cache, opener, tmp_path):
+    options = {cache: {"cache_storage": str(tmp_path)}}
+    url = f"{cache}::kvd://{path}"
+    cached, _ = fsspec.url_to_fs(url, **options)
+
+    def open_file():
+        if opener == "fs.open":
+            return cached.open(path, "wb")
+        return fsspec.open(url, "wb", **options)
+
+    with pytest.raises(ZeroDivisionError), open_file() as file:
+        file.write(b"fragment")
+        raise ZeroDivisionError
+    assert fs.cat(path) == OLD
+    assert cached.cat(path) == OLD
+
+    try:
+        raise KeyError
+    except KeyError:
+        with open_file() as file:
+            file.write(b"emergency")
+    assert fs.cat(path) == b"emergency"
+
+
 def test_close_in_finally(fs, path, client, key, data):
     compressed = fs.open(path, "wb", compression="gzip")
     for file in (

@@ -6,6 +6,8 @@ import contextlib
 import errno
 import functools
 import io
+import sys
+import traceback
 import weakref
 from typing import TYPE_CHECKING, Any
 
@@ -213,3 +215,23 @@ class TextFile(io.TextIOWrapper):
             self.close()
         else:
             self.buffer.__exit__(error_type, *details)
+
+
+def is_upload_of_failed_save() -> bool:
+    """Report whether fsspec is calling because a file's `with` block has raised an exception.
+
+    A cache that is chained in front, such as `simplecache::`, writes to a local file. It uploads
+    that file at the end of the block, whether or not the block has raised. The cache does not call
+    us when the file is opened, so only the call stack tells this upload from an emergency save.
+    """
+    error = sys.exc_info()[1]
+    if error is None:
+        return False
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package == "fsspec" and frame.f_code.co_name == "__exit__":
+            # LocalTempFile names the arguments of __exit__, whereas OpenFile takes them as a tuple.
+            arguments = [frame.f_locals.get("exc_val"), *frame.f_locals.get("args", ())]
+            if any(argument is error for argument in arguments):
+                return True
+    return False

@@ -32,8 +32,16 @@ from ._errors import (
     OriginDeniedError,
     UnknownNamespaceError,
 )
-from ._fsspec_files import COPY_BLOCK, CompressedFile, ReadFile, TextFile, WriteFile
+from ._fsspec_files import (
+    COPY_BLOCK,
+    CompressedFile,
+    ReadFile,
+    TextFile,
+    WriteFile,
+    is_upload_of_failed_save,
+)
 from ._fsspec_urls import Roots, is_prefix, is_url, to_path, to_url
+from ._log import log
 from ._threads import thread_pool
 from ._types import Info, write_options
 
@@ -667,6 +675,11 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         **options: Any,
     ) -> None:
         pairs = _Planner(self).plan("put", lpath, rpath, recursive, maxdepth)
+        if is_upload_of_failed_save():
+            for local_path, path in pairs:
+                log.warning("discarding %r: its with block raised an exception", path)
+                os.remove(local_path)  # the cache would otherwise serve the fragment
+            return
         self._transfer(self.put_file, pairs, callback, options)
 
     def _transfer(
