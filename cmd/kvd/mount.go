@@ -134,7 +134,7 @@ func (s *mountSettings) define(fs *pflag.FlagSet) {
 			`owner of all files, as UID:GID, or "any" to let every user write (default: the current user)`)
 		s.fs.FileMode = 0o644
 		fs.Var((*modeFlag)(&s.fs.FileMode), "file-mode",
-			"permissions that all files show, and from which those of directories follow; 0755 lets programs be run")
+			"permissions that all files show; directories get matching ones, and 0755 lets programs be run")
 		fs.StringVar(&s.fs.SpoolDir, "spool-dir", "",
 			"directory for writes that are not sequential or do not fit in memory, and for removed files that are "+
 				"still open (default: $TMPDIR or /var/tmp)")

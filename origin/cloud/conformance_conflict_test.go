@@ -53,7 +53,7 @@ func testRefusedCreations(t *testing.T, f fixture) {
 	ctx := t.Context()
 	d := openDirect(t, f.url, time.Minute)
 	require.NoError(t, d.CheckWritable(ctx))
-	// A store may refuse a request before it has read the body, which matters if that is large.
+	// A store may refuse a request before it has read the body, which matters if the body is large.
 	for size, keys := range map[int]int{10: 200, 1 << 20: 32} {
 		value := bytes.Repeat([]byte("x"), size)
 		var writes errgroup.Group

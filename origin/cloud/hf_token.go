@@ -16,8 +16,8 @@ import (
 
 // hubLogin is the remedy for a missing token. A login through the browser gives one that expires. Only
 // huggingface_hub renews that token, because a renewal may invalidate the one that other programs hold.
-const hubLogin = "create a lasting token at https://huggingface.co/settings/tokens (those of hf auth login expire), " +
-	"and set it as HF_TOKEN, without HF_PROFILE, in the node's environment"
+const hubLogin = "create a lasting token at https://huggingface.co/settings/tokens " +
+	"(hf auth login gives tokens that expire), and set it as HF_TOKEN, without HF_PROFILE, in the node's environment"
 
 func resolveHub(query url.Values) (Settings, CredentialSource, error) {
 	token := &hubToken{reloadable[string]{load: loadHubToken}}

@@ -323,7 +323,7 @@ func statusError(status int, code string) error {
 		return origin.Answered(fmt.Errorf("%w; check whether another program writes the key", origin.ErrUnavailable))
 	case code == "EntityTooLarge", code == "EntityTooSmall", status == http.StatusRequestEntityTooLarge:
 		return explain(origin.ErrMisconfigured, "the service does not accept an object or a part of this size; "+
-			"check its limits, and those of any proxy in front of it")
+			"check its limits, and the limits of any proxy in front of it")
 	case code == "MetadataTooLarge", code == "RequestHeaderSectionTooLarge", code == "InvalidTag",
 		code == "InvalidEncryptionAlgorithmError":
 		return explain(origin.ErrMisconfigured, "the service does not accept the object's metadata, tags or "+

@@ -129,7 +129,7 @@ func TestAWSSpellings(t *testing.T) {
 	}
 }
 
-// However an editor saves the files, the result is that of the clean ones, or an error that names one.
+// However an editor saves the files, the result is the same as for clean files, or an error that names one.
 func TestAWSFilesAsEditorsSaveThem(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 	replace := func(old, replacement string) func(string) string {

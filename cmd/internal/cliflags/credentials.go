@@ -34,7 +34,8 @@ func bindVariable(fs *pflag.FlagSet, flag, variable string) {
 	_ = fs.SetAnnotation(flag, variableAnnotation, []string{variable}) // the flag has just been defined
 }
 
-// loadVariables gives each flag that the command line has not set the value of its variable, unless that is empty.
+// loadVariables gives each flag that the command line has not set the value of its variable, unless the
+// variable is empty.
 func loadVariables(fs *pflag.FlagSet) (err error) {
 	fs.VisitAll(func(f *pflag.Flag) {
 		for _, variable := range f.Annotations[variableAnnotation] {

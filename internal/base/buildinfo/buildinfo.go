@@ -52,7 +52,7 @@ func describe(info *debug.BuildInfo) (version, commit string) {
 			dirty = "+dirty"
 		}
 	}
-	// Go gives no version to a module that is not at the root of its repository, such as that of kvd-s3.
+	// Go gives no version to a module that is not at the root of its repository, such as kvd-s3's module.
 	if version == "" && commit != "" {
 		version = commit + dirty
 	}

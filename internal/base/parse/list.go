@@ -91,8 +91,8 @@ var (
 )
 
 // Address parses HOST or HOST:PORT, where HOST is a DNS name or an IP address. An IPv6 address needs
-// brackets if a port follows. If the text has no port, the result has defaultPort, or is an error if that is 0.
-// Errors quote the text, because it is usually one entry of a list.
+// brackets if a port follows. If the text has no port, the result has defaultPort. If defaultPort is 0,
+// a port is required. Errors quote the text, because it is usually one entry of a list.
 func Address(text string, defaultPort int) (host string, port int, err error) {
 	invalid := func(cause string) (string, int, error) {
 		return "", 0, fmt.Errorf("%s %s", Quote(text), cause)

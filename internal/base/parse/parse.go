@@ -48,7 +48,9 @@ var errDuration = errors.New("expected a duration such as 500ms, 10s, 5m, 12h or
 func Duration(text string) (time.Duration, error) {
 	text = strings.TrimSpace(text)
 	if m := leadingDays.FindStringSubmatch(text); m != nil {
-		sign, days, rest := m[1], m[2], m[3]
+		sign := m[1]
+		days := m[2]
+		rest := m[3]
 		// The library adds up repeated units, and so also checks the sum for an overflow.
 		text = sign + strings.Repeat(days+"h", 24) + rest
 	}

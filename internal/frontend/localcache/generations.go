@@ -26,7 +26,7 @@ import (
 // homeData is the subdirectory with the data of the directory's own generation. A guest adds its format to the name.
 const homeData = "data"
 
-// generation is that of this build.
+// generation names the formats of this build's caches.
 var generation = fmt.Sprintf("%d.%d.%d", compat.DataDir.Max, compat.Protocol.Min, layout.Version)
 
 // hashedGenerations are the released generations whose directories have only a hash of their versions as a name.
@@ -40,7 +40,7 @@ var hashedGenerations = []struct {
 	{protocol: "26", layout: "5", format: 12},
 }
 
-// servicePrefix starts the names of the caches of a [Store.Service], other than those of hashedGenerations.
+// servicePrefix starts the names of the caches of a [Store.Service], except in hashedGenerations.
 func servicePrefix(service string) string { return CachePrefix + ShortName(service) + "-" }
 
 // DataName returns the subdirectory in which this build keeps its data, if it serves the cache at path.

@@ -20,7 +20,7 @@ import (
 // Locks without a cluster
 //
 // Clients without a cluster share only the bucket, so they keep their locks there, as hidden lease objects.
-// The timing is that of a cluster's own lease (see server/internal/state), with a duration L of 15 seconds.
+// The timing is the same as for a cluster's own lease (see server/internal/state), with a duration L of 15 seconds.
 //
 // A key has up to one exclusive lease object, whose name is the same for all clients. A client that shares
 // the lock, or waits for it, has an object of its own, so many readers do not compete for one object. All

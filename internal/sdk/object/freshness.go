@@ -184,7 +184,7 @@ type freshness struct {
 }
 
 // continuing returns the rules for a listing. A further page of a listing disregards a Reopen that came after
-// the first page, because that was on behalf of another caller.
+// the first page, because the Reopen was on behalf of another caller.
 func (f freshness) continuing(q Query) freshness {
 	if !q.Began.IsZero() {
 		f.opened.sent = min(f.opened.sent, max(f.start, f.moved))

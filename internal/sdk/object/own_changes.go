@@ -57,7 +57,7 @@ func (ns *Namespace) Unflushed() uint64 {
 }
 
 // FlushThrough is like [Namespace.Flush] for the client's directory, but waits neither for changes
-// with a higher version than the given one, nor for those of other namespaces.
+// with a higher version than the given one, nor for changes in other namespaces.
 func (ns *Namespace) FlushThrough(ctx context.Context, version uint64, progress func(kvd.Backlog)) error {
 	req := &kvdv1.BacklogRequest{Prefix: []byte(ns.Info().Prefix), Through: version, Wait: true}
 	return ns.flushQueue(ctx, req, progress)

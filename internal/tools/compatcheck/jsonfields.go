@@ -86,7 +86,7 @@ func (p program) object(e ast.Expr) types.Object {
 	return nil
 }
 
-// addCommand adds the fields of the command that a function defines, and those of its subcommands.
+// addCommand adds the fields of the command that a function defines, and the fields of its subcommands.
 func (p program) addCommand(path string, definition *ast.FuncDecl) {
 	c := command{program: p, path: path, sources: map[types.Object][]source{}}
 	functions := []*ast.FuncDecl{definition}

@@ -84,7 +84,7 @@ def _files_in_revision(client: Client, directory: str) -> dict[str, bytes] | Non
 
 
 def _current_files(client: Client, directory: str, is_needed: bool) -> dict[str, bytes] | None:
-    """Like `_files_in_revision`, from the bucket. The result is None if that is unavailable."""
+    """Like `_files_in_revision`, from the bucket. The result is None if the bucket is down."""
     is_chosen = bool(client._revision_name)
     view = client._limited(_CARD_TIMEOUT_NS) if is_chosen else client
     try:

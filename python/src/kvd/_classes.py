@@ -43,7 +43,7 @@ def check_numbers(client: Client, prefix: str, classes: list[str]) -> None:
 
 
 def _describe_classes(training: list[str], own: list[str]) -> str:
-    """Return a list of all classes in which those of training keep their numbers, as code."""
+    """Return code for a list of all classes, in which the training classes keep their numbers."""
     extra = sorted(set(own).difference(training))
     if len(training) <= _MAX_PRINTED_CLASSES:
         return repr(training + extra)

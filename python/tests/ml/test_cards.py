@@ -1,4 +1,4 @@
-"""However a dataset's card was saved, the result is that of `datasets`, or an error."""
+"""However a dataset's card was saved, the result is the same as with `datasets`, or an error."""
 
 import random
 

@@ -19,7 +19,7 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// archiveSizes are those of the files that unpack writes. The large file has chunks on several nodes.
+// archiveSizes are the sizes of the files that unpack writes. The large file has chunks on several nodes.
 var archiveSizes = map[string]int{"small": 1000, "large": 5 * layout.RunChunks * layout.ChunkSize}
 
 // unpack replaces the files as unpacking a reproducible archive does, with new contents but the same

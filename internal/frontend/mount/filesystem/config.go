@@ -38,7 +38,8 @@ type Config struct {
 	SpoolDir   string
 	SpoolBytes int64
 
-	// FileMode holds the permission bits of all regular files, from which those of directories follow. Zero means 0644.
+	// FileMode holds the permission bits of all regular files. The bits of directories are derived
+	// from it. Zero means 0644.
 	FileMode uint32
 	// UID and GID own all files.
 	UID, GID uint32

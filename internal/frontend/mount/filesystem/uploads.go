@@ -94,7 +94,7 @@ func (fs *FS) startUploadWait(version uint64) *uploadWait {
 	ctx, cancel := context.WithCancel(context.Background())
 	w := &uploadWait{version: version, cancel: cancel, done: make(chan struct{})}
 	if fs.resumed && !fs.cfg.Direct && fs.cfg.Client.WritesBack() {
-		version = math.MaxUint64 // the writes of earlier serving processes cannot be told from those of others
+		version = math.MaxUint64 // the writes of earlier serving processes cannot be told from other clients' writes
 	}
 	go func() {
 		defer close(w.done)

@@ -45,7 +45,7 @@ class BaseDataset(abc.ABC):
 
     @abc.abstractmethod
     def _had_hidden_files(self, digest: str) -> bool:
-        """Report whether `digest` is that of the dataset's samples together with hidden files."""
+        """Report whether `digest` identifies the dataset's samples together with hidden files."""
 
     @abc.abstractmethod
     def _load_from(

@@ -29,7 +29,7 @@ class _OptimizerWatch:
         register_optimizer_step_post_hook(self._note_step)
 
     def _note_step(self, *_: object) -> None:
-        # If this counted the steps, torch.compile would compile an optimizer anew for each.
+        # If this counted the steps, torch.compile would compile an optimizer again for each.
         self._has_stepped = True
 
     def version(self) -> int:

@@ -167,7 +167,7 @@ func (a *Authenticator) RecheckDenial(ctx context.Context, p Principal, err erro
 }
 
 // RecheckRevocation returns the error to send for a stream of p that Watch has ended. If p's token has only lost
-// a grant, the stream may not have needed that one, so the caller should retry. ctx is that of the stream itself.
+// a grant, the stream may not have needed that grant, so the caller should retry. ctx is the stream's context.
 func (a *Authenticator) RecheckRevocation(ctx context.Context, p Principal) error {
 	if current, err := a.Recheck(ctx); err != nil || current.Token == p.Token {
 		return meta.ErrTokenRevoked

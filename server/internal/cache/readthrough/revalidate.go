@@ -28,7 +28,7 @@ import (
 //  3. It also sends the stamps to the other nodes. A listing sends all of them. A lookup happens at the
 //     owner of the file's first chunk, which knows whether anything has changed, and sends only news.
 //  4. A node that has recorded another stamp than it is sent asks the origin itself, since the
-//     difference may be that of two mounts. It drops its chunks only if its own stamp has changed.
+//     difference may come from two mounts. It drops its chunks only if its own stamp has changed.
 //
 // A node that cannot be reached in step 3 keeps its chunks until the next listing.
 
@@ -95,7 +95,7 @@ func (st *store) dropIfOutdated(c *chunk) bool {
 }
 
 // needsStamp reports whether the node should have a stamp for a file that it has not necessarily read.
-// Recording every listed file would fill the table with those of other nodes.
+// Recording every listed file would fill the table with the files of other nodes.
 func (st *store) needsStamp(first *chunk, stamp uint32) bool {
 	if first.stamp != 0 || spansOwners(first.object) {
 		return true

@@ -74,7 +74,7 @@ func (t *stampTable) get(chunk layout.CacheKey) uint32 {
 	return t.stamps[stampKey(chunk[:])]
 }
 
-// compareAndSwap replaces the stamp of the file that a chunk belongs to, if that is still old.
+// compareAndSwap replaces the stamp of the file that a chunk belongs to, if the stamp still equals old.
 func (t *stampTable) compareAndSwap(chunk layout.CacheKey, old, stamp uint32) bool {
 	if t == nil {
 		return false

@@ -17,7 +17,7 @@ import (
 // origin makes the hash the ETag of an object that arrives in a put, so a value of one part is sent
 // that way. Any other object gets the hash in its metadata, where rclone looks if an ETag is no hash.
 
-// hashOf returns the MD5 hash of a value with the given attributes, or nil if that is unknown.
+// hashOf returns the MD5 hash of a value with the given attributes, or nil if the hash is unknown.
 func hashOf(a layout.Attributes) []byte {
 	// A copy has the ETag and the headers of its source, and the ETags of such objects only look like hashes.
 	usesKMS := strings.HasPrefix(a.Headers[layout.Encryption], "aws:kms")

@@ -152,7 +152,7 @@ func widen(r auxReader, entry string) (string, error) {
 	return entry, nil // the record is empty
 }
 
-// removeCovered removes the entries that are inside entry, if that is a tree, and returns their number.
+// removeCovered removes the entries that are inside entry, if entry is a tree, and returns their number.
 func removeCovered(b *engine.Batch, entry string) (removed uint32, err error) {
 	if strings.HasSuffix(entry, "/") {
 		return 0, nil
