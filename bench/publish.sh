@@ -4,7 +4,7 @@
 # repository's root, and README.md in this directory describes the variables.
 set -euo pipefail
 
-all_sections=(hosts flows epoch checkpoint model readers loader parquet mount s3 store put)
+all_sections=(hosts flows epoch checkpoint model readers loader parquet mount s3 store compute put)
 sections=("${@:-${all_sections[@]}}")
 python=python/.venv/bin/python
 
@@ -35,7 +35,7 @@ need_conda() {
 check_section() {
 	case $section in
 	hosts | flows) need_root; need_program ip iproute2; need_program tc iproute2; need_fuse; need_conda rclone ;;
-	epoch | put) need_conda valkey-server ;;
+	epoch | compute | put) need_conda valkey-server ;;
 	checkpoint | model | loader | parquet) ;;
 	readers) need_fuse ;;
 	mount) need_fuse; need_conda rclone s5cmd ;;
@@ -64,7 +64,7 @@ check_prerequisites() {
 build() {
 	local targets=(build bin/bench bench-report-env)
 	# The sections that read with Python need PyTorch and the wheel, which take minutes to install.
-	[[ ! ${sections[*]} =~ hosts|checkpoint|model|readers|loader|parquet|put ]] || targets+=(python-env-bench)
+	[[ ! ${sections[*]} =~ hosts|checkpoint|model|readers|loader|parquet|compute|put ]] || targets+=(python-env-bench)
 	make --no-print-directory "${targets[@]}"
 }
 
@@ -79,6 +79,7 @@ run_section() {
 	readers) bench=("$python" python/tools/bench_readers.py) ;;
 	loader) bench=("$python" python/tools/bench.py) ;;
 	parquet) bench=("$python" python/tools/bench_parquet.py) ;;
+	compute) bench=("$python" python/tools/bench_compute.py) ;;
 	put) bench=("$python" python/tools/bench_put.py) ;;
 	esac
 	case $section in

@@ -31,11 +31,12 @@ SECTIONS = {  # name: heading in docs/performance.md
     "mount": "The mount",
     "s3": "The S3 endpoint",
     "store": "The key-value store",
-    "put": "Computed values",
+    "compute": "Computed values",
+    "put": "Puts into a cache",
 }
 KVD = "kvd"
 OPTIONAL = {"JuiceFS"}  # baselines that are measured only if they are installed
-TIME_UNITS = {"s", "ms"}
+TIME_UNITS = {"s", "ms", "µs"}
 TIMES = "\N{MULTIPLICATION SIGN}"
 FASTER_COLOR, SLOWER_COLOR = "#2b7bba", "#e08214"
 
@@ -185,6 +186,18 @@ def render_readers(report):
     return table(["Reader, latency", "s3fs", "kvd through fsspec", "kvd's mount"], rows)
 
 
+def render_compute(report: dict) -> str:
+    """Return a table with one row for each way to call, and one column for each measurement."""
+    rows: dict[str, dict[str, str]] = {}
+    for task, ours, (valkey,) in tasks_of(report):
+        call, _, metric = task.partition(": ")
+        heading = metric[0].upper() + metric[1:]
+        cell = f"{quantity(ours)}, {render_comparison(ours, valkey)}"
+        rows.setdefault(call, {})[heading] = cell
+    headings = next(iter(rows.values()))
+    return table(["Call", *headings], [[call, *cells.values()] for call, cells in rows.items()])
+
+
 def against_unlimited_flows(report):
     """Return the results with limited flows, with kvd's without that limit as another baseline."""
     results = []
@@ -198,7 +211,8 @@ def against_unlimited_flows(report):
 
 
 def render_section(section, report):
-    results = render_readers(report) if section == "readers" else render_tasks(report)
+    render = {"readers": render_readers, "compute": render_compute}.get(section, render_tasks)
+    results = render(report)
     machine = report["machine"]
     settings = "; ".join(f"{name}: {value}" for name, value in report["settings"].items())
     return (
