@@ -21,6 +21,7 @@ from ._client import Client
 from ._connection import Op, Scope
 from ._errors import ConflictError, Error, InvalidError, NotFoundError
 from ._files import Reader, Writer, describe
+from ._fsspec_listings import changing
 from ._types import encode_consistency, encode_key
 
 if TYPE_CHECKING:
@@ -123,7 +124,8 @@ class WriteFile(Writer):
 
     def commit(self) -> None:
         try:
-            self._commit()
+            with changing(self.path):
+                self._commit()
         except ConflictError as error:
             if self._exclusive:
                 raise FileExistsError(errno.EEXIST, str(error), self.path) from error

@@ -40,6 +40,7 @@ from ._fsspec_files import (
     WriteFile,
     is_upload_of_failed_save,
 )
+from ._fsspec_listings import ListingCache, changing
 from ._fsspec_urls import Roots, is_prefix, is_url, to_path, to_url
 from ._log import log
 from ._threads import thread_pool
@@ -51,17 +52,8 @@ T = TypeVar("T")
 Details = dict[str, Any]
 
 # Options that fsspec and the libraries built on it pass to any file system, and that mean nothing
-# to one that is synchronous and caches no listings.
-_IGNORED_OPTIONS = {
-    "asynchronous",
-    "auto_mkdir",
-    "client_kwargs",
-    "default_fill_cache",
-    "listings_expiry_time",
-    "loop",
-    "max_paths",
-    "use_listings_cache",
-}
+# to one that is synchronous.
+_IGNORED_OPTIONS = {"asynchronous", "auto_mkdir", "client_kwargs", "default_fill_cache", "loop"}
 # The library datasets passes these settings of HTTP to any file system. Others, such as the
 # endpoint_url of s3fs, may select another bucket, so they must not be ignored.
 _IGNORED_CLIENT_KWARGS = {"requote_redirect_url", "trust_env"}
@@ -90,7 +82,6 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     As in object stores, a directory exists as long as it contains a file. A directory that was
     created with `mkdir` is visible only to this process until a file is written in the directory.
-    Listings are not cached.
 
     As with any `kvd.Client`, a file that another program replaces may be read in its old version
     for up to a minute. Asking fsspec for the file system again does not help, because fsspec reuses
@@ -111,6 +102,12 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             cache, because kvd reads ahead itself.
         writable: The URL of a directory to open as writable, such as "s3://bucket/runs". URLs
             outside that directory are read-only.
+        use_listings_cache: Reuse the answers to repeated queries, such as `ls`, `glob`, `info` and
+            `exists`. They then miss the changes that are not made through fsspec in this process,
+            until `invalidate_cache` is called. `rm` and `mv` always list anew. The default is
+            False, unless `listings_expiry_time` is set.
+        listings_expiry_time: For how many seconds an answer is reused. The default is no limit.
+        max_paths: For how many paths answers are kept. The default is no limit.
         options: Keyword arguments of `kvd.Client`.
     """
 
@@ -122,9 +119,15 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         default_block_size: int | None = None,
         default_cache_type: str | None = None,
         writable: str | None = None,
+        use_listings_cache: bool | None = None,
+        listings_expiry_time: float | None = None,
+        max_paths: int | None = None,
         **options: Any,
     ) -> None:
         super().__init__(**options)
+        if use_listings_cache is None:
+            use_listings_cache = listings_expiry_time is not None
+        self._listings = ListingCache(use_listings_cache, listings_expiry_time, max_paths)
         if writable and not (isinstance(writable, str) and is_url(self._strip_protocol(writable))):
             raise InvalidError(
                 'writable must be the URL of a directory, such as "s3://bucket/runs"'
@@ -224,6 +227,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._roots = Roots(self._probe, self._writable, self._options.get("revision"))
         for client in list(self._clients.values()):
             client._pool.reopen()
+        self._listings.clear()
 
     def info(self, path: str, refresh: bool = False, **_: Any) -> Details:
         if refresh:
@@ -234,19 +238,22 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         with self._resolve(path) as (client, key):
             if not key:
                 return self._root_info(client, path)
-            with contextlib.suppress(NotFoundError):
-                return _details(path, key, client.stat(key))
-            if path in self._empty_directories or any(
-                client.list(key + "/", delimiter="/", limit=1)
-            ):
+            if file := self._listings.get(path, "file", lambda: _stat_if_present(client, key)):
+                return _details(path, key, file)
+            if path in self._empty_directories or self._has_entries(client, path, key + "/"):
                 return _directory(path)
             raise NotFoundError(key)
+
+    def _has_entries(self, client: Client, path: str, prefix: str) -> bool:
+        return self._listings.get(
+            path, "directory", lambda: any(client.list(prefix, delimiter="/", limit=1))
+        )
 
     def _root_info(self, client: Client, root: str) -> Details:
         """Describe the path of a root. A prefix of a bucket can be opened whatever is there."""
         if not is_prefix(root) or root in self._empty_directories:
             return _directory(root)
-        if any(client.list(delimiter="/", limit=1)):
+        if self._has_entries(client, root, ""):
             return _directory(root)
         if root == self._writable:
             raise NotFoundError(f"{to_url(root)} has no files")
@@ -258,8 +265,14 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 "directory of that name, which has no files; to read a file, use a token with a "
                 "grant on the directory that contains it"
             )
-        with self._probe(to_url(parent) + "/") as above:
-            return _details(root, name, above.stat(name))
+
+        def stat() -> Info | None:
+            with self._probe(to_url(parent) + "/") as above:
+                return _stat_if_present(above, name)
+
+        if file := self._listings.get(root, "file", stat):
+            return _details(root, name, file)
+        raise NotFoundError(name)
 
     def _check_file(self, path: str, key: str) -> None:
         """Raise an error if the path of a file turns out to be a root."""
@@ -304,7 +317,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         info = self._stat(path, attributes=True)
         merged = {**(info.metadata or {}), **attributes}
         now = datetime.now(timezone.utc)
-        with self._resolve(path) as (client, key):
+        with self._resolve(path) as (client, key), changing(self._strip_protocol(path)):
             client.copy(
                 key,
                 key,
@@ -363,12 +376,14 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             self._empty_directories.update([path, *_ancestors(path)])
 
     def rmdir(self, path: str) -> None:
+        self._listings.clear()
         if self.ls(path):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), path)
         self._empty_directories.discard(self._strip_protocol(path))
         with self._resolve(path) as (client, key):
             if key and any(client.list(key + "/", delimiter="/", limit=1)):  # its marker
-                client.delete(key + "/")
+                with changing(self._strip_protocol(path)):
+                    client.delete(key + "/")
 
     def _file_created(self, path: str) -> None:
         self._empty_directories.difference_update(_ancestors(path))
@@ -376,7 +391,11 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _list(self, root: str, prefix: str = "", delimiter: str = "") -> dict[str, Details]:
         """Return the entries below `root` whose relative names start with `prefix`."""
         with self._resolve(root) as (client, key):
-            items = client.list((key and key + "/") + prefix, delimiter=delimiter)
+            items = self._listings.get(
+                root,
+                (prefix, delimiter),
+                lambda: list(client.list((key and key + "/") + prefix, delimiter=delimiter)),
+            )
             entries = [_details(root, key, item) for item in items]
         found = {
             name: _directory(name)
@@ -389,7 +408,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         found.pop(root, None)  # its marker
         return found
 
-    def ls(self, path: str, detail: bool = False, **_: Any) -> list[Any]:
+    def ls(self, path: str, detail: bool = False, refresh: bool = False, **_: Any) -> list[Any]:
+        if refresh:
+            self._listings.clear()
         path = self._strip_protocol(path)
         found = self._list(path, delimiter="/")
         if not found:
@@ -536,7 +557,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             write["size"] = options.get("size")  # lets a bucket get equal parts
             if mode not in ("wb", "xb", "ab"):
                 raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
-            if mode == "xb" and self.isfile(path):
+            if mode == "xb" and _stat_if_present(client, key):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
             return WriteFile(self, client, key, autocommit, write, append=mode == "ab")
 
@@ -736,7 +757,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
             if self._intrans or not self._same_namespace(path1, path2):
                 self._stream(path1, path2, not self._intrans, attributes)
                 return
-            with self._resolve(path1) as (client, _):
+            with self._resolve(path1) as (client, _), changing(self._strip_protocol(path2)):
                 client.copy(self._key(path1), self._key(path2), **attributes)
             self._file_created(self._strip_protocol(path2))
         except (FileNotFoundError, IsADirectoryError):
@@ -755,6 +776,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         # which can include the new copies.
         if path1 == path2:
             return
+        self._listings.clear()  # see rm
         pairs = _Planner(self).plan("copy", path1, path2, recursive, maxdepth)
         if not pairs and not recursive and isinstance(path1, str):
             raise IsADirectoryError(errno.EISDIR, "moving a directory needs recursive=True", path1)
@@ -768,7 +790,8 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if recursive:
             self._check_complete(path1, pairs, "rename the directory there")
         if len(pairs) > 1 and self._writes_back(sources + targets) and not {*sources} & {*targets}:
-            self._move_in_write_order(dict(zip(sources, targets, strict=True)))
+            with changing(*sources, *targets):
+                self._move_in_write_order(dict(zip(sources, targets, strict=True)))
             return
 
         def move(source: str, target: str) -> None:
@@ -831,7 +854,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _move_file(self, source: str, target: str) -> None:
         if source == target:
             return
-        with self._resolve(source) as (client, key):
+        with self._resolve(source) as (client, key), changing(source, target):
             if self._same_namespace(source, target):
                 client.rename(self._key(source), self._key(target))
                 self._file_created(target)
@@ -884,7 +907,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def rm_file(self, path: str) -> None:
         """Delete a file. As in object stores, it is not an error if the file does not exist."""
-        with self._resolve(path) as (client, key):
+        with self._resolve(path) as (client, key), changing(self._strip_protocol(path)):
             deleted = key and client.delete(key)
         if not deleted and self.isdir(path):
             raise IsADirectoryError(errno.EISDIR, "use rm with recursive=True", path)
@@ -892,10 +915,13 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def rm(
         self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None, **_: Any
     ) -> None:
+        # An old listing could lack a completion marker, which would then outlast its files.
+        self._listings.clear()
         paths = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
         if len(paths) == 1 and not recursive:
             return self.rm_file(paths[0])
-        self._delete(paths, markers=recursive)
+        with changing(*paths):
+            self._delete(paths, markers=recursive)
 
     def _delete(self, paths: Collection[str], markers: bool = False) -> None:
         for namespace, keys in self._by_root(paths):
@@ -942,6 +968,13 @@ def _ancestors(path: str) -> Iterator[str]:
     while "/" in path:
         path = path.rpartition("/")[0]
         yield path
+
+
+def _stat_if_present(client: Client, key: str) -> Info | None:
+    try:
+        return client.stat(key)
+    except NotFoundError:
+        return None
 
 
 def _raise_unless_missing(error: OSError) -> None:
