@@ -38,8 +38,8 @@ type Config struct {
 	// endpoints. Nodes of any other cluster reject requests with ErrWrongCluster. See Dial for what
 	// happens when a cluster is replaced.
 	ClusterID string
-	// ClientName identifies the client in server logs. It may have at most 256 bytes. The default
-	// is program@host:pid.
+	// ClientName identifies the client in server logs and on the status page. It may have at most 256
+	// bytes. The default is program@host:pid, with the value of KVD_JOB, if set, as the program.
 	ClientName string
 
 	// Consistency applies to reads that do not specify one. See DefaultConsistency.

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/clientname"
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/health"
 	"github.com/kvd-io/kvd/internal/ops/status"
@@ -81,6 +82,8 @@ type clientRow struct {
 	Transports []string `json:"transports"`
 	Fallback   string   `json:"fallback,omitempty"` // why the client uses a slower transport
 	ReadRate   float64  `json:"read_bytes_per_second"`
+	WriteRate  float64  `json:"written_bytes_per_second"`
+	Misses     float64  `json:"misses_per_second"`
 }
 
 // collectStatus fails only if the nodes cannot be listed. Whatever else is unknown becomes a finding.
@@ -105,7 +108,15 @@ func (s *settings) collectStatus(ctx context.Context, a *admin.Client) (clusterS
 	st.hasHealth = snapshot.HasHealth()
 	st.findings = view.Findings
 	for _, c := range view.Clients {
-		st.clients = append(st.clients, clientRow{c.Name, c.Namespace, c.Transports, c.Fallback, c.ReadRate})
+		st.clients = append(st.clients, clientRow{
+			Name:       c.Name,
+			Namespace:  c.Namespace,
+			Transports: c.Transports,
+			Fallback:   c.Fallback,
+			ReadRate:   c.ReadRate,
+			WriteRate:  c.WriteRate,
+			Misses:     c.Misses,
+		})
 	}
 	return st, nil
 }
@@ -141,22 +152,25 @@ func printStatus(out *terminal.Writer, st clusterStatus) {
 // maxClientRows limits the default table of clients, so that a large job does not push the findings off the screen.
 const maxClientRows = 10
 
-// printClients lists the clients that have fallen back to a slower transport, and then the fastest readers.
+// printClients lists the clients that have fallen back to a slower transport, and then the busiest ones. Each
+// job gets a row before any job gets a second.
 func printClients(out *terminal.Writer, clients []clientRow) {
 	if len(clients) == 0 {
 		return
 	}
 	shown := slices.SortedStableFunc(slices.Values(clients), func(a, b clientRow) int {
-		return cmp.Or(cmp.Compare(b.Fallback, a.Fallback), cmp.Compare(b.ReadRate, a.ReadRate))
+		return cmp.Or(cmp.Compare(b.Fallback, a.Fallback), cmp.Compare(b.ReadRate+b.WriteRate, a.ReadRate+a.WriteRate))
 	})
+	shown = clientname.Interleave(shown, func(c clientRow) string { return c.Name })
 	if !out.Wide {
 		shown = shown[:min(len(shown), maxClientRows)]
 	}
 	t := out.Table(terminal.Text("CLIENT"), terminal.Text("NAMESPACE"), terminal.Text("TRANSPORTS"),
-		terminal.Number("READING"), terminal.Text("FALLBACK").Wide())
+		terminal.Number("READING"), terminal.Number("WRITING"), terminal.Number("MISSES"), terminal.Text("FALLBACK").Wide())
 	for _, c := range shown {
 		t.Append(printableKey([]byte(c.Name)), c.Namespace, printableKey([]byte(strings.Join(c.Transports, " "))),
-			humanize.IBytes(uint64(math.Ceil(c.ReadRate)))+"/s", printableKey([]byte(c.Fallback)))
+			byteRate(c.ReadRate), byteRate(c.WriteRate), humanize.Comma(int64(math.Ceil(c.Misses)))+"/s",
+			printableKey([]byte(c.Fallback)))
 	}
 	_ = t.Flush()
 	if more := len(clients) - len(shown); more > 0 {
@@ -164,6 +178,8 @@ func printClients(out *terminal.Writer, clients []clientRow) {
 	}
 	terminal.Fprintln(out)
 }
+
+func byteRate(perSecond float64) string { return humanize.IBytes(uint64(math.Ceil(perSecond))) + "/s" }
 
 // printMixedVersions shows how far a rolling upgrade has come. It prints nothing if the nodes agree.
 func printMixedVersions(out io.Writer, nodes []admin.NodeStatus) {

@@ -160,7 +160,10 @@ func (f *trafficFixture) metric(name string, labels ...string) (sum int) {
 }
 
 type statusPage struct {
-	Clients    []struct{ ReadRate float64 }
+	Clients []struct {
+		Name                        string
+		ReadRate, WriteRate, Misses float64
+	}
 	Namespaces []struct {
 		Name    string
 		Clients int
@@ -233,6 +236,35 @@ func (f *trafficFixture) readMetadata(c *core.Client) {
 		_, err = c.Stat(f.Ctx, item.Key)
 		require.NoError(f.T, err)
 	}
+}
+
+func TestPageShowsWritesAndMissesOfEachJob(t *testing.T) {
+	t.Setenv("KVD_JOB", "encoder")
+	servertest.Virtual(t, func(t *testing.T) {
+		const stepsPerSecond = 5
+		f := startTraffic(t, "grpc")
+		f.ClientConfig.ClientName = ""
+		c := f.Dial("evicting")
+		require.NoError(t, f.Client.Close())
+		key, value := keyOf(smallSize), make([]byte, smallSize)
+		for range stepsPerSecond * rateWindow / time.Second {
+			_, err := c.Get(f.Ctx, []byte("absent"))
+			require.ErrorIs(t, err, kvd.ErrNotFound)
+			_, err = c.Put(f.Ctx, key, value)
+			require.NoError(t, err)
+			require.NoError(t, c.PutMany(f.Ctx, []kvd.Entry{{Key: key, Value: value}})[0].Err)
+			w, err := c.Create(f.Ctx, key)
+			require.NoError(t, err)
+			_, _ = w.Write(value) // Close returns any error
+			require.NoError(t, w.Close())
+			time.Sleep(time.Second / stepsPerSecond)
+		}
+		clients := f.page().Clients
+		require.Len(t, clients, 1)
+		require.Regexp(t, "^encoder@", clients[0].Name)
+		require.InEpsilon(t, 3*stepsPerSecond*smallSize, clients[0].WriteRate, 0.2)
+		require.InEpsilon(t, stepsPerSecond, clients[0].Misses, 0.2)
+	})
 }
 
 func TestPageShowsRateOfEachClient(t *testing.T) {

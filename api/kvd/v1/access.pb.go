@@ -73,7 +73,7 @@ type OpenSessionRequest struct {
 	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // If set, the node must belong to this cluster.
 	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`                  // Empty means "default".
 	LayoutVersion uint32                 `protobuf:"varint,3,opt,name=layout_version,json=layoutVersion,proto3" json:"layout_version,omitempty"`
-	ClientName    string                 `protobuf:"bytes,4,opt,name=client_name,json=clientName,proto3" json:"client_name,omitempty"` // Program, host and PID, for the node's logs.
+	ClientName    string                 `protobuf:"bytes,4,opt,name=client_name,json=clientName,proto3" json:"client_name,omitempty"` // Job or program, host and PID, for the node's logs and status.
 	Topology      bool                   `protobuf:"varint,5,opt,name=topology,proto3" json:"topology,omitempty"`                      // Subscribes to Topology events.
 	// If set, the node ignores namespace and chooses the one that covers this URL, which it may create.
 	Url           string    `protobuf:"bytes,6,opt,name=url,proto3" json:"url,omitempty"`
@@ -1468,13 +1468,15 @@ type ReportReadsRequest struct {
 	// The keys that were found in the node's memory, as layout.KeyTag values. A client that reads
 	// faster than it can report omits some.
 	Hits    []uint64       `protobuf:"fixed64,2,rep,packed,name=hits,proto3" json:"hits,omitempty"`
-	Usage   *ClientUsage   `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"` // Absent if the request reports only loaders or gets.
+	Usage   *ClientUsage   `protobuf:"bytes,3,opt,name=usage,proto3" json:"usage,omitempty"` // Absent if the request reports only loaders, gets or writes.
 	Loaders []*LoaderUsage `protobuf:"bytes,4,rep,name=loaders,proto3" json:"loaders,omitempty"`
 	// The records that READs have looked up, in a namespace that evicts. Some may be omitted, like hits.
 	KeyReads []*KeyRead `protobuf:"bytes,5,rep,name=key_reads,json=keyReads,proto3" json:"key_reads,omitempty"`
 	// The sum of all gets that the client has reported in this session. The node counts only the increase, so a
 	// report whose response was lost can be repeated.
-	Gets          *GetCounts `protobuf:"bytes,10,opt,name=gets,proto3" json:"gets,omitempty"`
+	Gets *GetCounts `protobuf:"bytes,10,opt,name=gets,proto3" json:"gets,omitempty"`
+	// The bytes of values that the client has written to any node. Like gets, it is a sum over this session.
+	WrittenBytes  uint64 `protobuf:"varint,11,opt,name=written_bytes,json=writtenBytes,proto3" json:"written_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1549,6 +1551,13 @@ func (x *ReportReadsRequest) GetGets() *GetCounts {
 		return x.Gets
 	}
 	return nil
+}
+
+func (x *ReportReadsRequest) GetWrittenBytes() uint64 {
+	if x != nil {
+		return x.WrittenBytes
+	}
+	return 0
 }
 
 // GetCounts counts a client's gets in a namespace that evicts.
@@ -2329,7 +2338,7 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\aKeyRead\x12\x10\n" +
 	"\x03tag\x18\x01 \x01(\x06R\x03tag\x12\x14\n" +
 	"\x05found\x18\x02 \x01(\bR\x05found\x12#\n" +
-	"\rapplied_index\x18\x03 \x01(\x04R\fappliedIndex\"\xf6\x01\n" +
+	"\rapplied_index\x18\x03 \x01(\x04R\fappliedIndex\"\x9b\x02\n" +
 	"\x12ReportReadsRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\fR\tsessionId\x12\x12\n" +
@@ -2338,7 +2347,8 @@ const file_kvd_v1_access_proto_rawDesc = "" +
 	"\aloaders\x18\x04 \x03(\v2\x13.kvd.v1.LoaderUsageR\aloaders\x12,\n" +
 	"\tkey_reads\x18\x05 \x03(\v2\x0f.kvd.v1.KeyReadR\bkeyReads\x12%\n" +
 	"\x04gets\x18\n" +
-	" \x01(\v2\x11.kvd.v1.GetCountsR\x04gets\"7\n" +
+	" \x01(\v2\x11.kvd.v1.GetCountsR\x04gets\x12#\n" +
+	"\rwritten_bytes\x18\v \x01(\x04R\fwrittenBytes\"7\n" +
 	"\tGetCounts\x12\x12\n" +
 	"\x04hits\x18\x01 \x01(\x04R\x04hits\x12\x16\n" +
 	"\x06misses\x18\x02 \x01(\x04R\x06misses\"\x91\x02\n" +

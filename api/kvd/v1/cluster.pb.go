@@ -2800,6 +2800,7 @@ type NamespaceUsage struct {
 	Hits          uint64 `protobuf:"varint,10,opt,name=hits,proto3" json:"hits,omitempty"`
 	Misses        uint64 `protobuf:"varint,11,opt,name=misses,proto3" json:"misses,omitempty"`
 	Evictions     uint64 `protobuf:"varint,12,opt,name=evictions,proto3" json:"evictions,omitempty"`
+	Evict         bool   `protobuf:"varint,13,opt,name=evict,proto3" json:"evict,omitempty"` // See NamespaceInfo.evict.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2937,6 +2938,13 @@ func (x *NamespaceUsage) GetEvictions() uint64 {
 		return x.Evictions
 	}
 	return 0
+}
+
+func (x *NamespaceUsage) GetEvict() bool {
+	if x != nil {
+		return x.Evict
+	}
+	return false
 }
 
 type ListNamespacesRequest struct {
@@ -4108,7 +4116,7 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\rUsageResponse\x126\n" +
 	"\n" +
 	"namespaces\x18\x01 \x03(\v2\x16.kvd.v1.NamespaceUsageR\n" +
-	"namespaces\"\x9e\x04\n" +
+	"namespaces\"\xb4\x04\n" +
 	"\x0eNamespaceUsage\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x04R\x04keys\x12!\n" +
@@ -4125,7 +4133,8 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"\x04hits\x18\n" +
 	" \x01(\x04R\x04hits\x12\x16\n" +
 	"\x06misses\x18\v \x01(\x04R\x06misses\x12\x1c\n" +
-	"\tevictions\x18\f \x01(\x04R\tevictions\"\x17\n" +
+	"\tevictions\x18\f \x01(\x04R\tevictions\x12\x14\n" +
+	"\x05evict\x18\r \x01(\bR\x05evict\"\x17\n" +
 	"\x15ListNamespacesRequest\"t\n" +
 	"\x16ListNamespacesResponse\x125\n" +
 	"\n" +

@@ -188,8 +188,11 @@ type ClientActivity struct {
 	FallbackReason         string                 `protobuf:"bytes,4,opt,name=fallback_reason,json=fallbackReason,proto3" json:"fallback_reason,omitempty"` // Why a faster transport is not used, or empty.
 	BytesPerSecond         float64                `protobuf:"fixed64,6,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	LookupSecondsPerSecond float64                `protobuf:"fixed64,7,opt,name=lookup_seconds_per_second,json=lookupSecondsPerSecond,proto3" json:"lookup_seconds_per_second,omitempty"` // See ClientUsage.lookup_ns.
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// A client reports these to only one node, for all of its sessions.
+	WrittenBytesPerSecond float64 `protobuf:"fixed64,8,opt,name=written_bytes_per_second,json=writtenBytesPerSecond,proto3" json:"written_bytes_per_second,omitempty"`
+	MissesPerSecond       float64 `protobuf:"fixed64,9,opt,name=misses_per_second,json=missesPerSecond,proto3" json:"misses_per_second,omitempty"` // In a namespace that evicts.
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *ClientActivity) Reset() {
@@ -264,6 +267,20 @@ func (x *ClientActivity) GetLookupSecondsPerSecond() float64 {
 	return 0
 }
 
+func (x *ClientActivity) GetWrittenBytesPerSecond() float64 {
+	if x != nil {
+		return x.WrittenBytesPerSecond
+	}
+	return 0
+}
+
+func (x *ClientActivity) GetMissesPerSecond() float64 {
+	if x != nil {
+		return x.MissesPerSecond
+	}
+	return 0
+}
+
 var File_kvd_v1_monitor_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_monitor_proto_rawDesc = "" +
@@ -281,14 +298,16 @@ const file_kvd_v1_monitor_proto_rawDesc = "" +
 	"\x06values\x18\x03 \x03(\x02R\x06values\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xee\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd3\x02\n" +
 	"\x0eClientActivity\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x1c\n" +
 	"\ttransport\x18\x03 \x01(\tR\ttransport\x12'\n" +
 	"\x0ffallback_reason\x18\x04 \x01(\tR\x0efallbackReason\x12(\n" +
 	"\x10bytes_per_second\x18\x06 \x01(\x01R\x0ebytesPerSecond\x129\n" +
-	"\x19lookup_seconds_per_second\x18\a \x01(\x01R\x16lookupSecondsPerSecond2H\n" +
+	"\x19lookup_seconds_per_second\x18\a \x01(\x01R\x16lookupSecondsPerSecond\x127\n" +
+	"\x18written_bytes_per_second\x18\b \x01(\x01R\x15writtenBytesPerSecond\x12*\n" +
+	"\x11misses_per_second\x18\t \x01(\x01R\x0fmissesPerSecond2H\n" +
 	"\aMonitor\x12=\n" +
 	"\bActivity\x12\x17.kvd.v1.ActivityRequest\x1a\x18.kvd.v1.ActivityResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 

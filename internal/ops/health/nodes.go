@@ -51,8 +51,8 @@ func (c *checker) checkNodes() {
 	}
 	if len(away) > 0 {
 		c.add(Info, CacheNodeAway, away, fmt.Sprintf(
-			"cache %s: not serving; other nodes fetch the chunks again, and the cluster forgets a silent cache node "+
-				"after a minute; no action is needed", formatNodes(away)))
+			"cache %s: not serving; other nodes fetch any cached files again, and the cluster forgets a silent cache "+
+				"node after a minute; no action is needed", formatNodes(away)))
 	}
 	for _, m := range c.cluster.Members {
 		r := m.GetNode()

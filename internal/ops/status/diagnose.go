@@ -94,7 +94,7 @@ func diagnose(v *View) []Finding {
 	if len(v.unknownLoad) > 0 {
 		found = append(found, describeUnknownLoad(v.unknownLoad...))
 	}
-	all := slices.Concat(diagnoseCluster(v.Health), found)
+	all := slices.Concat(diagnoseCluster(v.Health, v.allReasons), found)
 	slices.SortStableFunc(all, func(a, b Finding) int {
 		return cmp.Compare(slices.Index(displayOrder, a.Level), slices.Index(displayOrder, b.Level))
 	})
@@ -161,7 +161,8 @@ func diagnoseWrites(ns *namespaceView) []Finding {
 	return []Finding{f}
 }
 
-func diagnoseCluster(r health.Report) []Finding {
+// diagnoseCluster describes the health r, whose reasons may be hidden from the user. The title depends on all reasons.
+func diagnoseCluster(r health.Report, reasons []health.Reason) []Finding {
 	f := newFinding(r.Verdict, CodeCluster, "Some keys cannot be read or written")
 	switch r.Verdict {
 	case "": // the caller may not check the cluster's health
@@ -173,6 +174,10 @@ func diagnoseCluster(r health.Report) []Finding {
 		f.Level, f.Title = health.Info, "The cluster is healthy"
 	case health.Degraded:
 		f.Title = "All keys are available, but the cluster needs attention"
+		isMissingValues := func(reason health.Reason) bool { return reason.Code == health.ComputedValuesMissing }
+		if slices.ContainsFunc(reasons, isMissingValues) {
+			f.Title = "The cluster needs attention, and some computed values will be computed again"
+		}
 	}
 	for _, reason := range r.Reasons[:min(len(r.Reasons), maxReasons)] {
 		f.Details = append(f.Details, reason.Text)

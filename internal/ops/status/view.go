@@ -23,8 +23,9 @@ type View struct {
 	Clients    []*clientView    `json:"clients,omitempty"`
 	Ranks      []*rankView      `json:"ranks,omitempty"`
 
-	unknownHealth []string // why there may be an outage, although Health has no verdict
-	unknownLoad   []string // why jobs and clients may be missing
+	allReasons    []health.Reason // the reasons of Health, even if the user may not see them
+	unknownHealth []string        // why there may be an outage, although Health has no verdict
+	unknownLoad   []string        // why jobs and clients may be missing
 }
 
 // A flow is a kind of traffic.
@@ -276,6 +277,8 @@ type clientView struct {
 	Transports []string `json:"transports"`
 	Fallback   string   `json:"fallback"` // why the client uses a slower transport, if it does
 	ReadRate   float64  `json:"readRate"`
+	WriteRate  float64  `json:"writeRate"`
+	Misses     float64  `json:"misses"`
 
 	lookups float64 // seconds per second that it waits to learn what the origin has
 }
@@ -298,6 +301,8 @@ func newClientViews(namespace string, nodes []*kvdv1.ActivityResponse) (all []*c
 			}
 			c.Fallback = cmp.Or(c.Fallback, session.GetFallbackReason())
 			c.ReadRate += session.GetBytesPerSecond()
+			c.WriteRate += session.GetWrittenBytesPerSecond()
+			c.Misses += session.GetMissesPerSecond()
 			c.lookups += session.GetLookupSecondsPerSecond()
 		}
 	}
@@ -307,7 +312,7 @@ func newClientViews(namespace string, nodes []*kvdv1.ActivityResponse) (all []*c
 // NewView restricts s to the given namespaces. Only operators see the nodes and the reasons for the
 // health verdict, as in the gRPC API.
 func NewView(s *Snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *View {
-	v := &View{UnixMs: s.Cluster.At.UnixMilli(), Health: s.health}
+	v := &View{UnixMs: s.Cluster.At.UnixMilli(), Health: s.health, allReasons: s.health.Reasons}
 	caches := health.CacheNodes(s.Cluster)
 	for i, r := range s.Cluster.Nodes {
 		v.IntervalMs = cmp.Or(v.IntervalMs, s.activity[i].GetIntervalMs())

@@ -52,6 +52,8 @@ type NodeReport struct {
 	Backlogs []*kvdv1.Backlog
 	// FencedClients names some of the node's clients that get [kvd.ErrFenced].
 	FencedClients []string
+	// Evicts reports whether the node knows of a namespace that evicts.
+	Evicts bool
 }
 
 // Report collects each node's status, replicas and gossip view, along with the member list. Nodes
@@ -96,7 +98,7 @@ func (a *Client) Report(ctx context.Context) (ClusterReport, error) {
 func (a *Client) BacklogReport(ctx context.Context) ClusterReport {
 	byAddr := a.collectReports(ctx, func(ctx context.Context, n *NodeReport) {
 		if r, err := a.pool.Get(n.Address); err == nil {
-			fillOrigins(ctx, r, n)
+			fillNamespaces(ctx, r, n)
 		}
 	})
 	nodes, _ := a.mergeReports(byAddr) // each node has its own error
@@ -211,7 +213,7 @@ func (a *Client) fillReport(ctx context.Context, n *NodeReport) {
 	}
 	var wg sync.WaitGroup
 	wg.Go(func() { n.Replicas, n.ReplicasErr = fetchReplicas(ctx, r) })
-	wg.Go(func() { fillOrigins(ctx, r, n) })
+	wg.Go(func() { fillNamespaces(ctx, r, n) })
 	wg.Go(func() {
 		if l := fetchLiveness(ctx, r); l.GetEnabled() {
 			n.Gossip = l
@@ -227,15 +229,16 @@ func fetchReplicas(ctx context.Context, r *conn.Remote) ([]*kvdv1.ShardReplica, 
 	return resp.GetReplicas(), conn.FromRPC(r.Addr, err)
 }
 
-// fillOrigins adds what a node knows of the namespaces with origins. It adds nothing on error, because
+// fillNamespaces adds what a node knows of the namespaces. It adds nothing on error, because
 // the request for the node's replicas reports that.
-func fillOrigins(ctx context.Context, r *conn.Remote, n *NodeReport) {
+func fillNamespaces(ctx context.Context, r *conn.Remote, n *NodeReport) {
 	resp, _ := r.Cluster.Usage(ctx, &kvdv1.UsageRequest{})
 	for _, u := range resp.GetNamespaces() {
 		if u.GetBacklog() != nil {
 			n.Backlogs = append(n.Backlogs, u.GetBacklog())
 		}
 		n.FencedClients = append(n.FencedClients, u.GetFencedClients()...)
+		n.Evicts = n.Evicts || u.GetEvict()
 	}
 }
 

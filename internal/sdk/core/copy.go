@@ -40,5 +40,5 @@ func (c *Client) OpenAppend(ctx context.Context, key []byte, opts ...WriteOption
 	if err != nil {
 		return nil, err
 	}
-	return c.objects.OpenAppend(ctx, c.fullKey(key), o)
+	return c.countWrites(c.objects.OpenAppend(ctx, c.fullKey(key), o))
 }

@@ -13,7 +13,10 @@ import (
 // The cluster has all of its state, so a Multipart is only a name. Its methods return [kvd.ErrNoSuchMultipart] once
 // it has been completed or aborted. One that gets no new part for seven days is aborted. Until then its parts count
 // against the storage quota.
-type Multipart struct{ *object.Multipart }
+type Multipart struct {
+	*object.Multipart
+	client *Client
+}
 
 // CreateMultipart starts a multipart blob for key.
 func (c *Client) CreateMultipart(ctx context.Context, key []byte, opts ...WriteOption) (*Multipart, error) {
@@ -25,12 +28,12 @@ func (c *Client) CreateMultipart(ctx context.Context, key []byte, opts ...WriteO
 	if err != nil {
 		return nil, err
 	}
-	return &Multipart{blob}, nil
+	return &Multipart{Multipart: blob, client: c}, nil
 }
 
 // Multipart returns the blob for key that has the given [Multipart.ID].
 func (c *Client) Multipart(key []byte, id string) *Multipart {
-	return &Multipart{c.objects.Multipart(c.fullKey(key), id)}
+	return &Multipart{Multipart: c.objects.Multipart(c.fullKey(key), id), client: c}
 }
 
 // ListMultiparts returns the open multipart blobs whose keys start with prefix, in order of key and then age.
@@ -43,6 +46,11 @@ func (c *Client) ListMultiparts(ctx context.Context, prefix []byte) ([]kvd.Multi
 		blobs[i].Key = c.ownKey(blobs[i].Key)
 	}
 	return blobs, err
+}
+
+// CreatePart returns a Writer for the part with the given number. See [object.Multipart.CreatePart].
+func (m *Multipart) CreatePart(ctx context.Context, number int) (*Writer, error) {
+	return m.client.countWrites(m.Multipart.CreatePart(ctx, number))
 }
 
 // PutPart is like [Multipart.CreatePart] for data that is in memory.

@@ -17,7 +17,11 @@ func (c *Client) Put(ctx context.Context, key, value []byte, opts ...WriteOption
 	if err != nil {
 		return 0, err
 	}
-	return c.objects.Put(ctx, c.fullKey(key), value, o)
+	version, err = c.objects.Put(ctx, c.fullKey(key), value, o)
+	if err == nil {
+		c.noteWritten(len(value))
+	}
+	return version, err
 }
 
 // Delete removes a key and returns the version of the deletion.
@@ -32,7 +36,7 @@ func (c *Client) Delete(ctx context.Context, key []byte, opts ...WriteOption) (v
 // PutMany stores the entries concurrently and returns their results in the same order.
 func (c *Client) PutMany(ctx context.Context, entries []kvd.Entry, opts ...WriteOption) []kvd.WriteResult {
 	batch := convert(entries, func(e kvd.Entry) kvd.Entry { return kvd.Entry{Key: c.fullKey(e.Key), Value: e.Value} })
-	return writeMany(ctx, "put", c.objects.PutMany, batch, opts)
+	return c.countPuts(entries, writeMany(ctx, "put", c.objects.PutMany, batch, opts))
 }
 
 // DeleteMany is like [Client.PutMany], but each key is removed as by [Client.Delete].
@@ -66,7 +70,7 @@ func (c *Client) Create(ctx context.Context, key []byte, opts ...WriteOption) (*
 	if err != nil {
 		return nil, err
 	}
-	return c.objects.Create(ctx, c.fullKey(key), o)
+	return c.countWrites(c.objects.Create(ctx, c.fullKey(key), o))
 }
 
 // A Reservation is the sole right to create a key, for a caller that must know of a conflict before it

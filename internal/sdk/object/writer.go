@@ -24,6 +24,8 @@ type Writer struct {
 	draft draft
 	info  Info
 	err   error // set once the Writer is finished
+
+	onWrite func(bytes int) // may be nil
 }
 
 // Create returns a Writer for key. The caller must call Close or Abort.
@@ -63,8 +65,14 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 		return 0, w.abortOn(fmt.Errorf("put: %w", err))
 	}
 	n, err = w.draft.Write(p)
+	if w.onWrite != nil {
+		w.onWrite(n)
+	}
 	return n, w.abortOn(err)
 }
+
+// OnWrite makes each later Write call f with the number of bytes that it has taken.
+func (w *Writer) OnWrite(f func(bytes int)) { w.onWrite = f }
 
 // CopyRange appends the n bytes at offset off of the value that r reads. It shares its chunks if it can.
 func (w *Writer) CopyRange(r *Reader, off, n int64) error {

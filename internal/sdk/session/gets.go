@@ -20,15 +20,19 @@ import (
 // counts the increase. The client keeps using that session until it ends, so a report that has timed
 // out is covered by the next one, and counts once whether or not it has arrived. When the session
 // ends, the gets that it has not acknowledged are reported in another session.
+//
+// The same reports carry the bytes that the client has written, in any kind of namespace. They serve
+// only to show the client's rate, so Close does not wait to report them.
 
 // getReportTimeout bounds one report of gets, and thus how long the last one can delay Close.
 const getReportTimeout = time.Second
 
-type getCounts struct{ hits, misses uint64 }
+type getCounts struct{ hits, misses, writtenBytes uint64 }
 
-// A getLog counts a client's hits and misses. It is safe for concurrent use.
+// A getLog counts a client's hits, misses and written bytes. It is safe for concurrent use.
 type getLog struct {
 	hits, misses atomic.Uint64
+	writtenBytes atomic.Uint64
 	unreported   syncutil.Signal
 	start        sync.Once // starts Cluster.runGetReports
 
@@ -42,6 +46,16 @@ type getLog struct {
 func (c *Cluster) NoteGets(hits, misses uint64) {
 	c.gets.hits.Add(hits)
 	c.gets.misses.Add(misses)
+	c.scheduleGetReport()
+}
+
+// NoteWritten counts bytes of values that the client has written. It does not block.
+func (c *Cluster) NoteWritten(bytes uint64) {
+	c.gets.writtenBytes.Add(bytes)
+	c.scheduleGetReport()
+}
+
+func (c *Cluster) scheduleGetReport() {
 	c.gets.unreported.Notify()
 	c.gets.start.Do(func() { c.Go(c.runGetReports) })
 }
@@ -74,8 +88,9 @@ func (c *Cluster) reportGets() (interval time.Duration, delivered bool) {
 	l := &c.gets
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	total := getCounts{hits: l.hits.Load(), misses: l.misses.Load()}
-	if total == l.acknowledged {
+	total := getCounts{hits: l.hits.Load(), misses: l.misses.Load(), writtenBytes: l.writtenBytes.Load()}
+	hasGets := total.hits != l.acknowledged.hits || total.misses != l.acknowledged.misses
+	if total == l.acknowledged || (!hasGets && c.Members.isClosed()) {
 		return 0, true
 	}
 	if l.recipient == nil || l.recipient.Ended() {
@@ -86,8 +101,9 @@ func (c *Cluster) reportGets() (interval time.Duration, delivered bool) {
 		return 0, false
 	}
 	resp, err := l.recipient.remote.Access.ReportReads(ctx, &kvdv1.ReportReadsRequest{
-		SessionId: l.recipient.id,
-		Gets:      &kvdv1.GetCounts{Hits: total.hits - l.earlier.hits, Misses: total.misses - l.earlier.misses},
+		SessionId:    l.recipient.id,
+		Gets:         &kvdv1.GetCounts{Hits: total.hits - l.earlier.hits, Misses: total.misses - l.earlier.misses},
+		WrittenBytes: total.writtenBytes - l.earlier.writtenBytes,
 	})
 	if err != nil {
 		return 0, false

@@ -161,6 +161,7 @@ func (s clusterService) Usage(ctx context.Context, _ *kvdv1.UsageRequest) (*kvdv
 // usage returns this node's share of a namespace's usage.
 func (b *Backend) usage(ns *kvdv1.NamespaceInfo) *kvdv1.NamespaceUsage {
 	u := b.Quotas.Usage(ns)
+	u.Evict = ns.GetEvict()
 	b.Cache.FillUsage(u)
 	if ns.GetOrigin() != "" {
 		b.Revisions.FillUsage(ns, u)

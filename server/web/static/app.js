@@ -116,6 +116,8 @@ const CLIENT_COLUMNS = [
   ["Data", "wrap", (c) => c.namespace],
   ["Transport", "", (c) => badge(c.fallback ? "degraded" : "healthy", c.transports.join(", "))],
   ["Reads", "number", (c) => c.readRate && rate(c.readRate)],
+  ["Writes", "number", (c) => c.writeRate && rate(c.writeRate)],
+  ["Misses", "number", (c) => c.misses && `${count(Math.ceil(c.misses))}/s`],
   ["Reason for fallback", "wrap", (c) => c.fallback],
 ];
 

@@ -541,6 +541,7 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 		m.recordUsage(s, req.GetUsage())
 	}
 	m.recordGets(s, req.GetGets())
+	s.recordWritten(req.GetWrittenBytes())
 	m.loaders.record(s.namespace.GetName(), req.GetLoaders())
 	resp := &kvdv1.ReportReadsResponse{SpareMemory: true, IntervalMs: uint32(m.reportInterval().Milliseconds())}
 	if s.canRead && m.cfg.Arena != nil {

@@ -46,6 +46,7 @@ type session struct {
 		closed       bool
 		usage        usage
 		hits, misses uint64 // the highest kvdv1.GetCounts that the client has reported
+		writtenBytes uint64 // the highest sum that the client has reported
 	}
 }
 

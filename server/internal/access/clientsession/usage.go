@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/clientname"
 	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 )
 
@@ -42,25 +43,29 @@ func knownOrOther(label string, known []string) string {
 	return "other"
 }
 
-// usage is what a client has reported about the transport and the reads of its session.
+// usage is what a client has reported about the transport and the traffic of its session.
 type usage struct {
 	transport, fallback, detail string // transport is empty until the first report
 	rdmaFault                   string
 
-	windowStart          time.Time
-	bytes, lookupSeconds float64 // totals in the current averaging window
-	byteRate, lookupRate float64 // per second, in the previous averaging window
+	windowStart                                    time.Time
+	readBytes, writtenBytes, misses, lookupSeconds rate
 }
 
-// advance recomputes the client's read rates and starts a new averaging window, if the current one
+// A rate averages a quantity over consecutive windows.
+type rate struct {
+	total     float64 // in the current window
+	perSecond float64 // in the previous window
+}
+
+// advance recomputes the client's rates and starts a new averaging window, if the current one
 // has lasted at least rateWindow.
 func (u *usage) advance(now time.Time) {
 	if elapsed := now.Sub(u.windowStart); elapsed >= rateWindow {
-		u.byteRate = u.bytes / elapsed.Seconds()
-		u.lookupRate = u.lookupSeconds / elapsed.Seconds()
+		for _, r := range []*rate{&u.readBytes, &u.writtenBytes, &u.misses, &u.lookupSeconds} {
+			*r = rate{perSecond: r.total / elapsed.Seconds()}
+		}
 		u.windowStart = now
-		u.bytes = 0
-		u.lookupSeconds = 0
 	}
 }
 
@@ -94,8 +99,8 @@ func (m *Manager) recordUsage(s *session, r *kvdv1.ClientUsage) {
 	u.fallback = knownOrOther(cmp.Or(r.GetFallback(), "none"), fallbackCodes)
 	u.detail = printable(r.GetFallbackDetail())
 	u.rdmaFault = printable(r.GetRdmaFault())
-	u.bytes += float64(readBytes + r.GetRpcBytes())
-	u.lookupSeconds += seconds(r.GetLookupNs())
+	u.readBytes.total += float64(readBytes + r.GetRpcBytes())
+	u.lookupSeconds.total += seconds(r.GetLookupNs())
 	u.advance(time.Now())
 }
 
@@ -110,8 +115,22 @@ func (m *Manager) recordGets(s *session, r *kvdv1.GetCounts) {
 	hits := max(s.mu.hits, r.GetHits())
 	misses := max(s.mu.misses, r.GetMisses())
 	m.cfg.Traffic.AddCacheCounts(s.namespace, traffic.CacheCounts{Hits: hits - s.mu.hits, Misses: misses - s.mu.misses})
+	s.mu.usage.misses.total += float64(misses - s.mu.misses)
+	s.mu.usage.advance(time.Now())
 	s.mu.hits = hits
 	s.mu.misses = misses
+}
+
+// recordWritten is like recordGets for the sum of the bytes that the client has written.
+func (s *session) recordWritten(bytes uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if bytes <= s.mu.writtenBytes {
+		return
+	}
+	s.mu.usage.writtenBytes.total += float64(bytes - s.mu.writtenBytes)
+	s.mu.usage.advance(time.Now())
+	s.mu.writtenBytes = bytes
 }
 
 // printable makes a client's text fit for an operator's terminal.
@@ -153,7 +172,7 @@ func (m *Manager) collectUsage(ch chan<- prometheus.Metric) {
 
 // Clients describes up to maxListedClients sessions of each namespace. It selects clients that use
 // a fallback transport first and orders the rest by name, so that all nodes tend to list the same
-// clients.
+// clients. Each job gets one session before any job gets a second.
 func (m *Manager) Clients() []*kvdv1.ClientActivity {
 	var all []*kvdv1.ClientActivity
 	for s, u := range m.sessions.usages {
@@ -162,14 +181,17 @@ func (m *Manager) Clients() []*kvdv1.ClientActivity {
 			Namespace:      s.namespace.GetName(),
 			Transport:      u.transport,
 			FallbackReason: u.detail,
-			BytesPerSecond: u.byteRate,
+			BytesPerSecond: u.readBytes.perSecond,
 
-			LookupSecondsPerSecond: u.lookupRate,
+			LookupSecondsPerSecond: u.lookupSeconds.perSecond,
+			WrittenBytesPerSecond:  u.writtenBytes.perSecond,
+			MissesPerSecond:        u.misses.perSecond,
 		})
 	}
 	slices.SortFunc(all, func(a, b *kvdv1.ClientActivity) int {
 		return cmp.Or(cmp.Compare(b.FallbackReason, a.FallbackReason), cmp.Compare(a.Name, b.Name))
 	})
+	all = clientname.Interleave(all, (*kvdv1.ClientActivity).GetName)
 	listed := map[string]int{}
 	return slices.DeleteFunc(all, func(c *kvdv1.ClientActivity) bool {
 		listed[c.Namespace]++

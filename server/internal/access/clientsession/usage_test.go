@@ -61,6 +61,15 @@ func TestRepeatedReportOfGetsCountsOnce(t *testing.T) {
 	require.EqualValues(t, 2, usage.GetMisses())
 }
 
+func TestLargeJobDoesNotHideAnother(t *testing.T) {
+	m := newTestManager(t)
+	for pid := range maxListedClients {
+		openReporter(t, m, fmt.Sprint("large@host:", pid), nil)
+	}
+	openReporter(t, m, "small@host:1", nil)
+	require.Equal(t, "small@host:1", m.Clients()[1].GetName())
+}
+
 func TestClientsAreBounded(t *testing.T) {
 	m := newTestManager(t)
 	for i := range 2 * targetReportRate {
