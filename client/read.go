@@ -148,10 +148,11 @@ func (c *Client) Release(ctx context.Context, ranges []Range) error {
 //
 // List fetches keys in pages of 1000 or more, or in pages of the [Limit] if the limit is lower. A
 // page costs one request to each node, so Limit(1) is a cheap way to test whether any key has the
-// prefix. If ctx has no deadline, Config.CallTimeout applies to each page.
+// prefix. A long listing without a limit fetches one page ahead of the iteration. If ctx has no
+// deadline, Config.CallTimeout applies to each page.
 //
-// Pages hold only keys. Unless [KeysOnly] is set, List reads the values as [Client.GetMany] does, a
-// few MiB at a time, when the iteration reaches them.
+// Unless [KeysOnly] is set, values of up to 1 KiB usually arrive with their page. List reads the
+// other values as [Client.GetMany] does, a few MiB at a time, when the iteration reaches them.
 //
 // In a namespace with an origin, List asks the origin for a listing, and applies the namespace's
 // own writes and deletes to the result. For example, a key that was just deleted is omitted even if

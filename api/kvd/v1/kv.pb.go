@@ -2109,7 +2109,10 @@ type ListRequest struct {
 	Limit       uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`                            // Zero means the server's default page size.
 	Consistency Consistency            `protobuf:"varint,6,opt,name=consistency,proto3,enum=kvd.v1.Consistency" json:"consistency,omitempty"`
 	// If set, keys that contain the delimiter after the prefix are grouped into common prefixes.
-	Delimiter     []byte `protobuf:"bytes,8,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
+	Delimiter []byte `protobuf:"bytes,8,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
+	// An older node ignores the following fields, so they only save the client work.
+	EndBefore     []byte `protobuf:"bytes,9,opt,name=end_before,json=endBefore,proto3" json:"end_before,omitempty"`              // Exclusive upper bound on keys and common prefixes; empty means none.
+	MaxValueSize  uint32 `protobuf:"varint,10,opt,name=max_value_size,json=maxValueSize,proto3" json:"max_value_size,omitempty"` // Unless zero, the node may include values of up to this many bytes.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2191,6 +2194,20 @@ func (x *ListRequest) GetDelimiter() []byte {
 		return x.Delimiter
 	}
 	return nil
+}
+
+func (x *ListRequest) GetEndBefore() []byte {
+	if x != nil {
+		return x.EndBefore
+	}
+	return nil
+}
+
+func (x *ListRequest) GetMaxValueSize() uint32 {
+	if x != nil {
+		return x.MaxValueSize
+	}
+	return 0
 }
 
 type ListResponse struct {
@@ -2616,6 +2633,7 @@ type ListResponse_Item struct {
 	Dirty         bool   `protobuf:"varint,11,opt,name=dirty,proto3" json:"dirty,omitempty"`
 	Foreign       bool   `protobuf:"varint,12,opt,name=foreign,proto3" json:"foreign,omitempty"`                           // The write-back key stands for an object that was not written through the cluster.
 	GatewayEtag   string `protobuf:"bytes,13,opt,name=gateway_etag,json=gatewayEtag,proto3" json:"gateway_etag,omitempty"` // See layout.Attributes.GatewayETag.
+	Value         []byte `protobuf:"bytes,14,opt,name=value,proto3,oneof" json:"value,omitempty"`                          // See ListRequest.max_value_size. If it is absent, the client must get it.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2732,6 +2750,13 @@ func (x *ListResponse_Item) GetGatewayEtag() string {
 		return x.GatewayEtag
 	}
 	return ""
+}
+
+func (x *ListResponse_Item) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
 }
 
 var File_kvd_v1_kv_proto protoreflect.FileDescriptor
@@ -2901,7 +2926,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x03sum\x18\x05 \x01(\x12R\x03sum\x12)\n" +
 	"\x05batch\x18\x06 \x01(\v2\x13.kvd.v1.BatchResultR\x05batch\x12,\n" +
 	"\x04page\x18\a \x01(\v2\x18.kvd.v1.DeletePageResultR\x04page\x12'\n" +
-	"\x0fuploads_blocked\x18\x1e \x01(\tR\x0euploadsBlocked\"\xec\x01\n" +
+	"\x0fuploads_blocked\x18\x1e \x01(\tR\x0euploadsBlocked\"\xb1\x02\n" +
 	"\vListRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x16\n" +
 	"\x06shards\x18\x02 \x03(\rR\x06shards\x12\x16\n" +
@@ -2910,12 +2935,16 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"startAfter\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x125\n" +
 	"\vconsistency\x18\x06 \x01(\x0e2\x13.kvd.v1.ConsistencyR\vconsistency\x12\x1c\n" +
-	"\tdelimiter\x18\b \x01(\fR\tdelimiter\"\xd6\x04\n" +
+	"\tdelimiter\x18\b \x01(\fR\tdelimiter\x12\x1d\n" +
+	"\n" +
+	"end_before\x18\t \x01(\fR\tendBefore\x12$\n" +
+	"\x0emax_value_size\x18\n" +
+	" \x01(\rR\fmaxValueSize\"\xfb\x04\n" +
 	"\fListResponse\x12/\n" +
 	"\x05items\x18\x01 \x03(\v2\x19.kvd.v1.ListResponse.ItemR\x05items\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12\x19\n" +
 	"\blast_key\x18\x04 \x01(\fR\alastKey\x128\n" +
-	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\xdd\x02\n" +
+	"\x06errors\x18\x06 \x03(\v2 .kvd.v1.ListResponse.ErrorsEntryR\x06errors\x1a\x82\x03\n" +
 	"\x04Item\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x12\n" +
@@ -2929,7 +2958,9 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	" \x01(\bR\adeleted\x12\x14\n" +
 	"\x05dirty\x18\v \x01(\bR\x05dirty\x12\x18\n" +
 	"\aforeign\x18\f \x01(\bR\aforeign\x12!\n" +
-	"\fgateway_etag\x18\r \x01(\tR\vgatewayEtag\x1aL\n" +
+	"\fgateway_etag\x18\r \x01(\tR\vgatewayEtag\x12\x19\n" +
+	"\x05value\x18\x0e \x01(\fH\x00R\x05value\x88\x01\x01B\b\n" +
+	"\x06_value\x1aL\n" +
 	"\vErrorsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12'\n" +
 	"\x05value\x18\x02 \x01(\v2\x11.kvd.v1.ItemErrorR\x05value:\x028\x01\"R\n" +
@@ -3172,6 +3203,7 @@ func file_kvd_v1_kv_proto_init() {
 		(*WriteFrame_Batch)(nil),
 		(*WriteFrame_DeletePage)(nil),
 	}
+	file_kvd_v1_kv_proto_msgTypes[31].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

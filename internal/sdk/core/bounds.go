@@ -34,8 +34,8 @@ func (c *Client) narrow(q *object.Query, o ListOption) {
 }
 
 // clip returns the items of a page that are within the bounds of o, and whether later pages have none.
-func (o ListOption) clip(page []kvd.Item) (within []kvd.Item, ended bool) {
-	compare := func(it kvd.Item, key []byte) int { return bytes.Compare(it.Key, key) }
+func (c *Client) clip(page []object.Item, o ListOption) (within []object.Item, ended bool) {
+	compare := func(it object.Item, key []byte) int { return bytes.Compare(c.ownKey(it.Key), key) }
 	if len(o.endBefore) > 0 {
 		end, _ := slices.BinarySearchFunc(page, o.endBefore, compare)
 		ended = end < len(page)

@@ -67,21 +67,25 @@ func (c *Client) list(ctx context.Context, prefix []byte, o ListOption, yield fu
 		Prefix:     c.fullPrefix(prefix),
 		StartAfter: c.fullKey(o.startAfter),
 		Delimiter:  o.delimiter,
+		EndBefore:  c.fullKey(o.endBefore),
 		Limit:      o.limit,
+		Values:     !o.keysOnly,
 	}
 	c.narrow(&query, o)
 	query.Consistency = c.readOptions([]ReadOption{WithConsistency(o.consistency)}).Consistency
 	query.Skipped = o.skipped
 	query.Began = o.began
 	query.Scan = o.scan
+	var items []kvd.Item
 	for listed, err := range c.listPastLimit(ctx, query) {
 		if err != nil {
 			return err
 		}
-		page, ended := o.clip(c.itemsOf(listed))
+		page, ended := c.clip(listed, o)
 		for len(page) > 0 {
-			items := nextBatch(page[:min(len(page), left)])
-			page = page[len(items):]
+			batch := nextBatch(page[:min(len(page), left)])
+			page = page[len(batch):]
+			items = c.appendItems(items[:0], batch)
 			if !o.keysOnly {
 				items, err = c.readValues(ctx, items, WithConsistency(o.consistency))
 			}
@@ -127,24 +131,34 @@ func (c *Client) listPastLimit(ctx context.Context, q object.Query) object.Pages
 }
 
 // nextBatch returns the leading items whose values are read together.
-func nextBatch(items []kvd.Item) []kvd.Item {
+func nextBatch(items []object.Item) []object.Item {
 	var size int64
-	for i, it := range items {
+	for i := range items {
 		if i == listBatchKeys || size >= listBatchBytes {
 			return items[:i]
 		}
-		size += it.Size
+		size += items[i].Size
 	}
 	return items
 }
 
-func (c *Client) itemsOf(listed []object.Item) []kvd.Item {
-	return slices.DeleteFunc(convert(listed, c.itemOf), hasNoKey)
+func (c *Client) itemsOf(listed []object.Item) []kvd.Item { return c.appendItems(nil, listed) }
+
+// appendItems omits the directory marker of the Client's prefix, which has no key.
+func (c *Client) appendItems(items []kvd.Item, listed []object.Item) []kvd.Item {
+	items = slices.Grow(items, len(listed))
+	for i := range listed {
+		if len(listed[i].Key) > len(c.prefix) {
+			items = append(items, c.itemOf(listed[i]))
+		}
+	}
+	return items
 }
 
 func (c *Client) itemOf(it object.Item) kvd.Item {
 	return kvd.Item{
 		Key:        c.ownKey(it.Key),
+		Value:      it.Value,
 		Version:    it.Version,
 		Size:       it.Size,
 		IsPrefix:   it.IsPrefix,
@@ -160,14 +174,27 @@ func (c *Client) itemOf(it object.Item) kvd.Item {
 	}
 }
 
-// readValues returns items with their current values, omitting keys that no longer exist. After an
-// error it returns the items that precede the failed one.
+// readValues gets the values that a page did not include, and omits the keys that no longer exist.
+// After an error it returns the items that precede the failed one.
 func (c *Client) readValues(ctx context.Context, items []kvd.Item, opt ReadOption) ([]kvd.Item, error) {
-	wanted := slices.DeleteFunc(slices.Clone(items), func(it kvd.Item) bool { return it.IsPrefix })
+	// A value may have expired while the caller was busy with earlier items.
+	now := time.Now()
+	needsGet := func(it *kvd.Item) bool {
+		return !it.IsPrefix && (it.Value == nil || (!it.Expires.IsZero() && !it.Expires.After(now)))
+	}
+	var wanted []kvd.Item
+	for i := range items {
+		if needsGet(&items[i]) {
+			wanted = append(wanted, items[i])
+		}
+	}
+	if len(wanted) == 0 {
+		return items, nil
+	}
 	results := c.GetMany(ctx, wanted, nil, opt, Uncounted()) // a listing asks only for keys that exist
 	kept := items[:0]
 	for _, it := range items {
-		if !it.IsPrefix {
+		if needsGet(&it) {
 			v, err := results[0].Value, results[0].Err
 			results = results[1:]
 			if errors.Is(err, kvd.ErrNotFound) {

@@ -91,9 +91,6 @@ func (c *Client) fullKey(key []byte) []byte {
 // ownKey is the inverse of fullKey.
 func (c *Client) ownKey(key []byte) []byte { return bytes.TrimPrefix(key, c.prefix) }
 
-// hasNoKey reports whether a listed item is the directory marker of the Client's prefix.
-func hasNoKey(it kvd.Item) bool { return len(it.Key) == 0 }
-
 // NestedURLs returns the boundaries that were inside the Client's namespace when it was opened by URL. A boundary is
 // the URL of a grant or of a named namespace. It has a namespace of its own, through which alone it can be changed.
 // The caller must not modify the result.

@@ -6,6 +6,7 @@ import (
 	"context"
 	"iter"
 	"slices"
+	"sync"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -14,8 +15,16 @@ import (
 	"github.com/kvd-io/kvd/origin"
 )
 
-// listPageSize is the number of items that one request asks a node for.
-const listPageSize = 1000
+const (
+	// listPageSize is the number of items in a page of a listing.
+	listPageSize = 1000
+	// scanPageSize is the size of the pages after the first in a replicated namespace. Each page costs a read
+	// barrier in every shard.
+	scanPageSize = 8000
+	// maxListedValueSize is the size of the largest value that a page includes. Larger ones are faster to
+	// read from a node's memory.
+	maxListedValueSize = 1 << 10
+)
 
 // A Query selects the keys of a listing.
 type Query struct {
@@ -23,6 +32,10 @@ type Query struct {
 	// Limit is the number of items that the caller wants, or zero for all. It only sizes the
 	// requests; the caller must stop the iteration.
 	Limit int
+	// EndBefore, if not empty, is where the caller will stop the iteration. It too only sizes the requests.
+	EndBefore []byte
+	// Values asks for the values that are cheap to include in the pages; see Item.Value.
+	Values bool
 	// Consistency is read.Linearizable if it is zero.
 	Consistency read.Consistency
 	// Skipped, if not nil, collects the names of an origin that the listing passes over.
@@ -66,6 +79,7 @@ func (q Query) request(namespace uint32) *kvdv1.ListRequest {
 // An Item describes a listed key or common prefix.
 type Item struct {
 	Key             []byte
+	Value           []byte // nil unless the page includes it; the caller owns it
 	IsPrefix        bool
 	Version         uint64
 	Size            int64
@@ -109,22 +123,42 @@ func (ns *Namespace) IsUnsorted() bool {
 
 func (f *replicatedFinder) list(ctx context.Context, q Query, yield func([]Item) bool) error {
 	req := q.request(f.cluster.Namespace().ID)
-	for {
-		page, err := readShards(ctx, f.cluster, req)
+	req.EndBefore = q.EndBefore
+	if q.Values {
+		req.MaxValueSize = maxListedValueSize
+	}
+	var readAhead sync.WaitGroup
+	defer readAhead.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	read := func() (*kvdv1.ListResponse, error) { return readShards(ctx, f.cluster, req) }
+	next := read
+	for isFirst := true; ; isFirst = false {
+		page, err := next()
 		if err != nil {
 			return err
 		}
-		items := make([]Item, 0, len(page.GetItems()))
-		for _, it := range page.GetItems() {
-			// A common prefix can stand for keys on both sides of the start.
-			if bytes.Compare(it.GetKey(), req.GetStartAfter()) > 0 {
-				items = append(items, listedItem(it))
-			}
+		// A common prefix can stand for keys on both sides of the start.
+		listed := page.GetItems()
+		for len(listed) > 0 && bytes.Compare(listed[0].GetKey(), req.GetStartAfter()) <= 0 {
+			listed = listed[1:]
+		}
+		req.StartAfter = bytes.Clone(page.GetLastKey())
+		req.Limit = uint32(min(cmp.Or(q.Limit, scanPageSize), scanPageSize))
+		// A caller that has finished one page and has no limit will probably want all the others.
+		if page.GetMore() && !isFirst && q.Limit == 0 {
+			pending := sync.OnceValues(read)
+			readAhead.Go(func() { _, _ = pending() })
+			next = pending
+		}
+		items := make([]Item, len(listed))
+		for i, it := range listed {
+			items[i] = listedItem(it)
 		}
 		if !yield(items) || !page.GetMore() {
 			return nil
 		}
-		req.StartAfter = page.GetLastKey()
 	}
 }
 
@@ -139,6 +173,7 @@ func (q Query) filter(page []Item) []Item {
 func listedItem(it *kvdv1.ListResponse_Item) Item {
 	return Item{
 		Key:      it.GetKey(),
+		Value:    it.GetValue(),
 		IsPrefix: it.GetIsPrefix(),
 		Version:  it.GetVersion(),
 		Size:     int64(it.GetSize()),

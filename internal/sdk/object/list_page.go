@@ -3,7 +3,9 @@ package object
 import (
 	"bytes"
 	"context"
+	"math"
 	"slices"
+	"sort"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
@@ -14,7 +16,7 @@ import (
 )
 
 // readShards returns the next page of req.Shards, or of all shards if that is empty, with one request
-// per node. It may have more than req.Limit items, since each node sends that many.
+// per node. The page has about req.Limit items, and may have more.
 //
 // Keys are hashed to shards, so every page involves every shard. Each node merges the shards that it
 // is asked for, and mergePages merges the nodes' pages. Nothing but the last key carries over from
@@ -28,12 +30,14 @@ func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRe
 			pending = append(pending, i+1)
 		}
 	}
+	allShards := len(pending)
 	var pages []*kvdv1.ListResponse
 	// Each round reads at least the first shard of every group. The others are grouped anew.
 	for len(pending) > 0 {
 		groups := groupByNode(cluster, req, pending)
 		round, ctx := errgroup.WithContext(ctx)
 		for _, g := range groups {
+			g.limit = groupLimit(req, len(g.unread), allShards)
 			round.Go(func() error { return g.call.Run(ctx, g.read) })
 		}
 		if err := round.Wait(); err != nil {
@@ -55,6 +59,7 @@ func readShards(ctx context.Context, cluster *session.Cluster, req *kvdv1.ListRe
 type shardGroup struct {
 	call   session.LeaderCall
 	req    *kvdv1.ListRequest
+	limit  uint32 // replaces the limit of req
 	unread []uint32
 	pages  []*kvdv1.ListResponse
 }
@@ -81,10 +86,23 @@ func groupByNode(cluster *session.Cluster, req *kvdv1.ListRequest, shards []uint
 	return groups
 }
 
+// groupLimit returns how many items to request from some of a page's shards, so that the pages of all
+// groups end close together.
+func groupLimit(req *kvdv1.ListRequest, shards, allShards int) uint32 {
+	if len(req.GetDelimiter()) > 0 { // any shard may have a key under every common prefix
+		return req.GetLimit()
+	}
+	// Keys are hashed to shards, so a group's part of a page rarely exceeds its share by four standard
+	// deviations. If it does, the page is merely shorter.
+	share := float64(req.GetLimit()) * float64(shards) / float64(allShards)
+	return min(req.GetLimit(), uint32(share+4*math.Sqrt(share))+4)
+}
+
 // read asks one node for the unread shards, and returns the error of the group's first shard.
 func (g *shardGroup) read(ctx context.Context, _ *session.Node, r *conn.Remote) error {
 	req := proto.CloneOf(g.req)
 	req.Shards = g.unread
+	req.Limit = g.limit
 	page, err := r.KV.List(ctx, req)
 	if err != nil {
 		return conn.FromRPC(r.Addr, err)
@@ -112,7 +130,6 @@ func (g *shardGroup) read(ctx context.Context, _ *session.Node, r *conn.Remote) 
 //
 // The result ends where the first unfinished page does, because that page's shards may have further
 // keys before the other pages' remaining items. Those are dropped and read again with the next page.
-// If the nodes lead similar numbers of shards, their pages end close together and little is dropped.
 func mergePages(pages []*kvdv1.ListResponse) *kvdv1.ListResponse {
 	merged := &kvdv1.ListResponse{}
 	for _, p := range pages {
@@ -121,22 +138,34 @@ func mergePages(pages []*kvdv1.ListResponse) *kvdv1.ListResponse {
 			merged.LastKey = p.GetLastKey()
 		}
 	}
-	for _, p := range pages {
-		for _, it := range p.GetItems() {
-			if merged.More && bytes.Compare(it.GetKey(), merged.LastKey) > 0 {
-				break
-			}
-			merged.Items = append(merged.Items, it)
-		}
+	merged.Items = mergeItems(pages)
+	if merged.More {
+		isPastEnd := func(i int) bool { return bytes.Compare(merged.Items[i].GetKey(), merged.LastKey) > 0 }
+		merged.Items = merged.Items[:sort.Search(len(merged.Items), isPastEnd)]
 	}
-	slices.SortFunc(merged.Items, compareListedKeys)
-	// Several nodes can report the same common prefix.
-	merged.Items = slices.CompactFunc(merged.Items, func(a, b *kvdv1.ListResponse_Item) bool {
-		return compareListedKeys(a, b) == 0
-	})
 	return merged
 }
 
-func compareListedKeys(a, b *kvdv1.ListResponse_Item) int {
-	return bytes.Compare(a.GetKey(), b.GetKey())
+// mergeItems returns the items of at least one page in key order, without duplicates.
+func mergeItems(pages []*kvdv1.ListResponse) []*kvdv1.ListResponse_Item {
+	if len(pages) == 1 {
+		return pages[0].GetItems()
+	}
+	left := mergeItems(pages[:len(pages)/2])
+	right := mergeItems(pages[len(pages)/2:])
+	merged := make([]*kvdv1.ListResponse_Item, 0, len(left)+len(right))
+	for len(left) > 0 && len(right) > 0 {
+		switch order := bytes.Compare(left[0].GetKey(), right[0].GetKey()); {
+		case order < 0:
+			merged = append(merged, left[0])
+			left = left[1:]
+		case order > 0:
+			merged = append(merged, right[0])
+			right = right[1:]
+		default: // several nodes can report the same common prefix
+			right = right[1:]
+		}
+	}
+	merged = append(merged, left...)
+	return append(merged, right...)
 }

@@ -1,12 +1,9 @@
 package kv
 
 import (
-	"cmp"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
-	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -55,23 +52,4 @@ func (s *Service) describeInline(r *replica.Replica, term uint64, req *kvdv1.Get
 		Size:           uint64(size),
 		Digest:         v.Digest[:],
 	}, nil
-}
-
-// listItem converts an entry of an engine listing, which must include the data of manifests.
-func listItem(it engine.ListItem) *kvdv1.ListResponse_Item {
-	v := it.Value
-	item := &kvdv1.ListResponse_Item{Key: it.Key, Version: v.Version, ExpiresUnixMs: v.Expiry, ModifiedUnixMs: v.ModTime}
-	// The attributes and any manifest were validated before they were stored, so decoding cannot fail.
-	attributes, _ := layout.DecodeAttributes(v.Attributes)
-	item.GatewayEtag = attributes.GatewayETag
-	if v.Flags&layout.FlagManifest == 0 {
-		item.Size = uint64(it.Size)
-		item.Etag = layout.ETag(v.Digest)
-		return item
-	}
-	m, _ := layout.DecodeManifest(v.Data)
-	item.Size = uint64(m.Size)
-	item.Deleted = m.IsTombstone()
-	item.Etag = cmp.Or(attributes.ETag, m.ETag())
-	return item
 }

@@ -21,7 +21,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
-	"github.com/kvd-io/kvd/storage/engine"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -408,62 +407,4 @@ func (s *Service) opened(op *kvdv1.PutOp) uint64 {
 	}
 	rec, _ := r.Blob(m.ID[:]) // A failure to read is left to the state machine.
 	return rec.GetOpened()
-}
-
-// prefixItem returns the listing's item for a common prefix, under which the cursor's next key
-// lies.
-func (c *cursor) prefixItem(prefix []byte) (item *kvdv1.ListResponse_Item, err error) {
-	item = &kvdv1.ListResponse_Item{Key: prefix, IsPrefix: true}
-	if fsm.IsTombstone(c.items[0].Value) {
-		item.Deleted, err = c.onlyTombstones(prefix)
-		return item, err
-	}
-	first, err := c.item()
-	item.Dirty = first.GetDirty()
-	return item, err
-}
-
-// item describes the cursor's next key.
-func (c *cursor) item() (*kvdv1.ListResponse_Item, error) {
-	next := c.items[0]
-	item := listItem(next)
-	if !layout.IsWriteBackKey(next.Key) {
-		return item, nil
-	}
-	record, err := c.replica.Queue(c.namespace).Record(next.Key)
-	if err != nil {
-		return nil, readError(c.replica, err)
-	}
-	item.Dirty = record.Dirty
-	if record.Version == item.Version {
-		item.OriginVersion = []byte(record.OriginVersion)
-	}
-	item.Foreign = fsm.IsForeign(next.Value)
-	return item, nil
-}
-
-// onlyTombstones reports whether all keys with a prefix are deleted.
-func (c *cursor) onlyTombstones(prefix []byte) (bool, error) {
-	options := engine.ListOptions{
-		Prefix:    prefix,
-		KeysOnly:  true,
-		KeepFlags: layout.FlagManifest,
-		Limit:     listDefaultLimit,
-		MaxBytes:  listMaxBytes,
-	}
-	for {
-		items, more, err := c.replica.Store.List(c.namespace, options)
-		if err != nil {
-			return false, readError(c.replica, err)
-		}
-		for _, it := range items {
-			if !fsm.IsTombstone(it.Value) {
-				return false, nil
-			}
-			options.StartAfter = it.Key
-		}
-		if !more {
-			return true, nil
-		}
-	}
 }
