@@ -1,28 +1,25 @@
 """Namespaces that evict."""
 
+import functools
 import json
 import logging
 import multiprocessing
 import os
 import pickle
-import select
 import signal
-import socket
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from unittest import mock
 
 import numpy as np
 import pytest
 
 import kvd
 from cluster import SecureCluster, eventually
-from kvd import _batch, _compute
-from kvd._connection import Connection, StallLimit
+from kvd import _batch
 
 MIB = 1 << 20
 MAX_WAIT = 6  # the seconds for which a call may wait for the cluster
+MAX_SKIP = 2  # far less than such a wait, even on a busy machine
 
 
 @pytest.fixture
@@ -156,8 +153,10 @@ def assert_decoded(got, want):
         assert (got.dtype.name, got.shape) == (want.dtype.name, want.shape)
         assert got.flags.c_contiguous and got.flags.writeable and got.flags.aligned
         np.testing.assert_array_equal(got, want)
-    else:
+    elif isinstance(want, bytearray | memoryview):
         assert type(got) is bytes and got == want
+    else:
+        assert repr(got) == repr(want)
 
 
 def test_compute_must_not_reorder_its_keys(evicting):
@@ -204,6 +203,9 @@ def test_hits_and_misses_return_the_same(evicting):
         "dictionary": {"z": b"odd", "value": matrix, "": np.array(True), "é": matrix[:0]},
         "one member": {"value": b"abc"},
         "no members": {},
+        "reward": {"reward": 0.5, "is_correct": True, "answer": "42"},
+        **{repr(text): text for text in ("", "é\0\ud800")},
+        **{repr(number): number for number in (False, 0, -(2**63), 2**64 - 1, -0.0, 1e400, 1 - 2j)},
         **{dtype: matrix.astype(dtype) for dtype in dtypes},
     }
     for compute in lambda keys: map(values.get, keys), never:
@@ -232,13 +234,14 @@ def test_results_share_no_memory(evicting):
         ([b""] * 3, kvd.InvalidError),
         (iter(bytes, None), kvd.InvalidError),  # endless
         (None, TypeError),
+        ("ab", TypeError),
+        ([0, 2**64], kvd.InvalidError),
         (b"ab", TypeError),
         ({b"a": b"", b"b": b""}, TypeError),
         *(
             ([b"", value], TypeError)
             for value in [
                 None,
-                "text",
                 [b""],
                 {1: b""},
                 {"nested": {}},
@@ -291,6 +294,8 @@ FOREIGN = {
     "other member": safetensors_file(types='{"other": "ndarray"}'),
     "unnamed member": safetensors_file(types="{}"),
     "matrix of bytes": safetensors_file(types='"bytes"', shape=[1, 2]),
+    "not UTF-8": safetensors_file(b"\xff\xff", types='"str"'),
+    "vector of numbers": safetensors_file(types='"int"'),
     "objects": safetensors_file(dtype="O"),
     "not of NumPy": safetensors_file(dtype="BF16", shape=[1]),
     "bad boolean": safetensors_file(dtype="BOOL"),
@@ -309,7 +314,7 @@ def test_foreign_bytes_raise(client, key, name):
 
 
 def test_version_of_the_encoding(evicting):
-    evicting.put_many({"current": safetensors_file(), "newer": safetensors_file(version="2")})
+    evicting.put_many({"current": safetensors_file(), "newer": safetensors_file(version="3")})
     assert evicting.get_or_compute(["current"], never)[0].tolist() == [1, 2]
     with pytest.raises(kvd.IncompatibleError):
         evicting.get_or_compute(["newer"], never)
@@ -338,61 +343,17 @@ def test_threads_and_workers(evicting):
     assert all(is_hit(evicting, batch) for batch in batches)
 
 
-def test_large_batch_is_split_so_that_it_shows_progress(evicting, monkeypatch):
-    limit = 256 << 10
-    monkeypatch.setattr(_compute, "_GET_BYTES", limit)
-    monkeypatch.setattr(_compute, "_PUT_BYTES", limit // 2)
-    sizes = []
-    receive, write = _batch.Fetcher._receive, Connection._write
-
-    def measure_response(*args):
-        values, failures = receive(*args)
-        sizes.append(sum(map(len, values)))
-        return values, failures
-
-    def measure_request(connection, request):
-        sizes.append(len(request))
-        write(connection, request)
-
-    monkeypatch.setattr(_batch.Fetcher, "_receive", measure_response)
-    monkeypatch.setattr(Connection, "_write", measure_request)
-    values = {f"{i}": os.urandom(MIB if i == 50 else i * 10) for i in range(600)}
-    for compute in lambda keys: map(values.get, keys), never:
-        assert evicting.get_or_compute(values, compute) == list(values.values())
-    assert limit // 2 < max(sizes) <= limit
-
-
-def test_stall_limit_counts_the_two_longest_waits(monkeypatch):
-    class Poller:
-        """Waits in virtual time for a response that takes `delay` seconds."""
-
-        now = delay = 0
-
-        def register(self, *_):
-            pass
-
-        def poll(self, milliseconds):
-            Poller.now += min(self.delay, milliseconds / 1000)
-            return self.delay <= milliseconds / 1000
-
-    def wait(limit, delay):
-        Poller.delay = delay
-        limit.wait(sock, select.POLLIN)
-
-    monkeypatch.setattr("kvd._connection.select", mock.Mock(poll=Poller))
-    monkeypatch.setattr("kvd._connection.time", mock.Mock(monotonic=lambda: Poller.now))
-    with socket.socket() as sock:
-        slow_link = StallLimit(_compute.STALL_SECONDS)
-        for _ in range(100):
-            wait(slow_link, 2)
-
-        start, silent_owner = Poller.now, StallLimit(_compute.STALL_SECONDS)
-        wait(silent_owner, 4.5)
-        wait(silent_owner, 0.1)
-        for _ in range(3):
-            with pytest.raises(kvd.TimedOutError):
-                wait(silent_owner, 60)
-        assert Poller.now - start < MAX_WAIT
+def test_values_larger_than_a_buffer_a_request_or_the_queue(cluster, key):
+    cluster.kvctl("namespace", "create", key, "--storage-quota=128MiB", "--evict")
+    large = {50: 9 * MIB, 70: 17 * MIB, 550: MIB, 551: MIB}
+    values = {f"{i}": os.urandom(large.get(i, i * 10)) for i in range(600)}
+    # The second client has another queue, and buffers that have not grown.
+    for timeout, compute in (60, lambda keys: map(values.get, keys)), (61, never):
+        with kvd.Client(key, timeout=timeout) as client:
+            assert client.get_or_compute(values, compute) == list(values.values())
+            assert client.get_or_compute(values, never) == list(values.values())
+            stats = client.stats()
+            assert (stats.hits + stats.misses, stats.bypassed) == (2 * len(values), 0)
 
 
 def test_full_namespace_still_has_hits(cluster, key, caplog):
@@ -403,7 +364,8 @@ def test_full_namespace_still_has_hits(cluster, key, caplog):
         for _ in range(3):
             assert client.get_or_compute(["large"], too_large) == too_large.values(["large"])
             assert is_hit(client, ["old"])
-        assert client.stats().bypassed == 3
+            bypassed = client.stats().bypassed  # which waits until the value has left the queue
+        assert bypassed == 3
         # A value that never fits keeps no other out, not even for one call.
         assert not is_hit(client, ["a", "b"])
         assert is_hit(client, ["a", "b"])
@@ -428,19 +390,10 @@ def job(nodes):
 
 
 def assert_skips(client):
-    """Check that a call asks the cluster for nothing, so that it cannot wait."""
-    wait, caller = StallLimit.wait, threading.current_thread()
-
-    def wait_unless_caller(*args):
-        assert threading.current_thread() is not caller
-        wait(*args)
-
-    with mock.patch.object(StallLimit, "wait", wait_unless_caller):
-        assert not is_hit(client, ["old"])
-
-
-def await_probes():
-    eventually(lambda: all(thread.name != "kvd-probe" for thread in threading.enumerate()))
+    """Check that a call does not wait for the cluster."""
+    start = time.monotonic()
+    assert not is_hit(client, ["old"])
+    assert time.monotonic() - start < MAX_SKIP
 
 
 def test_outage_is_shared_with_workers_and_ends(nodes, job, caplog):
@@ -456,14 +409,13 @@ def test_outage_is_shared_with_workers_and_ends(nodes, job, caplog):
             assert worker.exitcode == 0
         assert client.stats().bypassed == 5
         nodes.start("server")
-        await_probes()
-        misses = client.stats().misses
-        assert [is_hit(client, ["new"]) for _ in range(2)] == [False, True]
-        assert client.stats().misses == misses + 5 + 1, "the skipped gets count as misses"
+        hits = []
+        eventually(lambda: hits.append(is_hit(client, ["new"])) or hits[-1])
+        assert client.stats().misses == 6 + hits.count(False), "the skipped gets count as misses"
         assert len(warnings_of(caplog)) == 1
 
 
-def test_workers_probe_by_themselves(nodes, job):
+def test_workers_outlive_their_parents_client(nodes, job):
     def work(pipe):
         pipe.send(is_hit(client, ["key"]))
         eventually(lambda: is_hit(client, ["key"]))
@@ -475,7 +427,6 @@ def test_workers_probe_by_themselves(nodes, job):
         worker = context.Process(target=work, args=[theirs])
         worker.start()
     assert not ours.recv()
-    await_probes()  # closing the client has ended the parent's
     nodes.start("server")
     worker.join()
     assert worker.exitcode == 0
@@ -494,25 +445,29 @@ def test_cluster_goes_silent_before_the_put(nodes, job, size):
         assert_skips(client)
         assert client.stats().bypassed == 2
         nodes.resume("server")
-        await_probes()
-        assert client.get_or_compute(["key"], never) == [bytes(size)]
+        eventually(lambda: is_hit(client, ["new"]))
 
 
-def test_agent_hangs_before_the_put(evicting):
+def test_agent_hangs_before_the_put(evicting, caplog):
+    assert not is_hit(evicting, ["old"])
     agent = evicting.stats().agent_pid
 
     def compute(keys):
         os.kill(agent, signal.SIGSTOP)
-        return [bytes(2 * MIB)]  # more than the socket's buffer
+        return [b"value"]
 
     try:
         start = time.monotonic()
-        assert evicting.get_or_compute(["key"], compute) == [bytes(2 * MIB)]
+        assert evicting.get_or_compute(["key"], compute) == [b"value"]
         assert time.monotonic() - start < MAX_WAIT
+        assert_skips(evicting)
     finally:
         os.kill(agent, signal.SIGCONT)
-    await_probes()
-    assert evicting.stats().bypassed == 1
+    hits = []
+    eventually(lambda: hits.append(is_hit(evicting, ["old"])) or hits[-1])
+    assert evicting.stats().bypassed == 2 + hits.count(False)
+    assert evicting.get("key", None) is None, "the job may have deleted it meanwhile"
+    assert len(warnings_of(caplog)) == 1
 
 
 def test_full_cluster_still_has_hits(nodes, job, caplog):
@@ -521,9 +476,10 @@ def test_full_cluster_still_has_hits(nodes, job, caplog):
         nodes.stop("server")
         nodes.start("server", "--min-free-disk=1000TiB")
         nodes.await_node("server")
-        assert not any(is_hit(client, ["new"]) for _ in range(3))
+        for attempt in range(3):
+            assert not is_hit(client, ["new"])
+            assert client.stats().bypassed == attempt + 1
         assert client.get_or_compute(["old"], never) == Compute(100).values(["old"])
-        assert client.stats().bypassed == 3
         nodes.stop("server")
         nodes.start("server")
         eventually(lambda: is_hit(client, ["new"]))
@@ -579,22 +535,38 @@ def test_mistakes_raise_even_if_the_probe_finds_them(nodes, job):
     clients = [kvd.Client(name, allow_unavailable=True, **options) for _, name, options in mistakes]
     assert not any(is_hit(client, ["key"]) for client in clients)
     nodes.start("server")
-    await_probes()
     for (error, _, _), client in zip(mistakes, clients, strict=True):
         with client, pytest.raises(error):
-            is_hit(client, ["key"])
+            eventually(functools.partial(is_hit, client, ["key"]))
 
 
-def test_denied_put_and_dropped_namespace_raise(nodes, job):
+def test_denied_put_raises(nodes):
     with kvd.Client("features", **nodes.grant("reader", "features:read")) as client:
         for _ in range(2):
             with pytest.raises(kvd.DeniedError):
                 is_hit(client, ["key"])
-    with kvd.Client("features", **job) as client:
+
+
+def test_job_outlives_a_drop(nodes, job, caplog):
+    def replace_token(name, grant):
+        os.replace(nodes.grant(name, grant)["token_file"], job["token_file"])
+
+    unused = kvd.Client("features", timeout=61, **job)
+    with unused, kvd.Client("features", **job) as client:
+        assert [is_hit(client, ["old"]) for _ in range(2)] == [False, True]
         nodes.kvctl("namespace", "drop", "--yes", "features")
+        eventually(lambda: not is_hit(client, ["old"]) and client.stats().bypassed)
         with pytest.raises((kvd.UnknownNamespaceError, kvd.DeniedError)):
-            eventually(lambda: is_hit(client, [os.urandom(8)]), timeout=10)
-        assert client.stats().bypassed == 0
+            eventually(lambda: is_hit(unused, [os.urandom(8)]))
+
+        nodes.kvctl("namespace", "create", "features", "--storage-quota=64MiB", "--evict")
+        assert_skips(client)  # the drop has revoked the token
+        replace_token("reader", "features:read")
+        eventually(lambda: client.get("old", True) is True, kvd.Error)
+        eventually(lambda: client.get_or_compute(["put"], Compute()) and client.stats().misses > 9)
+        replace_token("writer", "features:read,write")
+        eventually(lambda: is_hit(client, ["new"]) and client.get("new", None))
+        assert len(warnings_of(caplog)) == 1
 
 
 def test_only_a_named_namespace_may_be_unavailable():

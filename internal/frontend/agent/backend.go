@@ -122,6 +122,7 @@ type backend struct {
 	meters   *meterSet
 	files    revisionFiles
 	outages  outage.Tracker
+	computed *computedStore
 
 	cancel context.CancelFunc // ends the reports
 	done   chan struct{}      // closed once the reports have ended
@@ -135,21 +136,19 @@ type backend struct {
 
 // backendSet holds the backends in use. The zero value is an empty set.
 type backendSet struct {
+	breakers breakerSet
+
 	mu       sync.Mutex
 	backends []*backend
 }
 
-// acquire returns a backend, which the caller must release. The id is that of the backend that the caller's
-// Python client has used so far, if any. A new backend identifies itself to the nodes by the given name.
+// acquire returns a backend for resolved settings, which the caller must release. The id is that of the backend that
+// the caller's Python client has used so far, if any. A new backend identifies itself to the nodes by the given name.
 //
 // A new Python client must not inherit what the cluster has told an earlier one. That one's timeline may be
 // fenced, and other namespaces may since have begun to serve its name, its URL or directories under that. So
 // acquire dials, and shares an older backend only if that has got the same answers.
 func (set *backendSet) acquire(ctx context.Context, s settings, name, id string) (*backend, error) {
-	s, err := s.resolve()
-	if err != nil {
-		return nil, err
-	}
 	isOwn := func(b *backend) bool { return b.id == id && b.key == s }
 	if b := set.share(isOwn, nil); b != nil {
 		return b, nil
@@ -222,6 +221,7 @@ func dialBackend(ctx context.Context, s settings, name string) (_ *backend, err 
 	}
 	b.buffers = &bufferPool{devices: b.client, log: b.log}
 	b.key.Timeline = b.client.Timeline()
+	b.computed = newComputedStore(b, name)
 	lifetime, cancel := context.WithCancel(context.Background())
 	b.cancel = cancel
 	go func() {
@@ -234,6 +234,7 @@ func dialBackend(ctx context.Context, s settings, name string) (_ *backend, err 
 func (b *backend) close() {
 	b.cancel()
 	<-b.done
+	b.computed.close()
 	b.buffers.drain()
 	_ = b.client.Close() // there is no caller left to report an error to
 	if b.node != nil {

@@ -78,6 +78,10 @@ type registrar interface {
 	RegisterMemory(mem []byte) (deregister func() error, err error)
 }
 
+type noDevices struct{ registrar }
+
+func (noDevices) RegistersMemory() bool { return false }
+
 // bufferIdleTime is how long a bufferPool keeps a buffer that no connection uses.
 const bufferIdleTime = 30 * time.Second
 
@@ -184,6 +188,18 @@ func (p *bufferPool) register(b *buffer) {
 		p.warnOnce.Do(func() {
 			p.log.Warn("failed to register a buffer; RDMA reads will need a copy", slog.Any("err", err))
 		})
+	}
+}
+
+// adopt registers a buffer of another pool, if it has memory, with p's devices instead. It is never reused.
+func (p *bufferPool) adopt(b *buffer) {
+	if b.deregister != nil {
+		_ = b.deregister()
+	}
+	b.deregister = nil
+	b.pool = nil
+	if b.mem != nil {
+		p.register(b)
 	}
 }
 

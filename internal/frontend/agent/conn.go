@@ -32,7 +32,10 @@ type conn struct {
 	resp     response
 	notifier outageNotifier
 
-	backend     *backend     // set by the opHello request
+	breaker  *breaker       // set by the first request
+	computed *computedState // nil unless that was opAttach
+
+	backend     *backend     // set by the opHello request, or see computed.go
 	client      *core.Client // the backend's client, or its view of the request's revision
 	revision    string       // the encoded reference of that view
 	lastListing prefixListing
@@ -99,6 +102,7 @@ var handlers = [...]handler{
 	opFill:         (*conn).fill,
 	opFillRanges:   (*conn).fillRanges,
 	opCountMisses:  (*conn).countMisses,
+	opAttach:       (*conn).attach,
 }
 
 // bounded applies the request's timeout to all of h.
@@ -187,7 +191,11 @@ func serveConn(sock *socket, backends *backendSet) {
 
 // handle executes the request and responds. An error ends the connection.
 func (c *conn) handle(ctx context.Context) error {
-	if int(c.req.op) >= len(handlers) || (c.req.op == opHello) != (c.backend == nil) {
+	if c.computed != nil {
+		return c.handleComputed(ctx)
+	}
+	isGreeting := c.req.op == opHello || c.req.op == opAttach
+	if int(c.req.op) >= len(handlers) || isGreeting != (c.backend == nil) {
 		return errMalformed
 	}
 	c.resp.reset()
@@ -199,10 +207,13 @@ func (c *conn) handle(ctx context.Context) error {
 	}
 	err := c.selectRevision(ctx)
 	if err == nil {
+		err = c.awaitQueue(ctx)
+	}
+	if err == nil {
 		err = handlers[c.req.op](c, ctx)
 	}
 	c.notifier.end()
-	if c.backend != nil && c.backend.lost() {
+	if c.backend != nil && c.computed == nil && c.backend.lost() {
 		return context.Canceled // the response may hold failures that a new backend would not have
 	}
 	c.resp.Error = newFailure(err)
@@ -212,6 +223,9 @@ func (c *conn) handle(ctx context.Context) error {
 func (c *conn) respond() error {
 	if c.backend != nil {
 		c.resp.Logs = c.backend.logs.drain()
+	}
+	if c.breaker != nil {
+		c.resp.Logs = append(c.resp.Logs, c.breaker.logs.drain()...)
 	}
 	out, err := c.resp.encode()
 	if err != nil {
@@ -241,10 +255,26 @@ func (c *conn) close() {
 	for i := range c.buffers {
 		c.buffers[i].free()
 	}
-	if c.backend != nil {
+	if c.handles != nil {
 		c.backend.handles.release(c.handles)
+	}
+	if c.computed != nil {
+		// The connection keeps the agent and the backend alive, so a worker that exits loses no value.
+		_ = c.drain(context.Background()) // only the context could make it fail
+	}
+	if c.backend != nil {
 		c.backends.release(c.backend)
 	}
+	if c.breaker != nil {
+		c.backends.breakers.release(c.breaker)
+	}
+}
+
+// helloArgs are the arguments of a connection's first request.
+type helloArgs struct {
+	Settings settings
+	Name     string
+	Backend  string // the ID from the Python client's previous hello, if any
 }
 
 // hello connects to the cluster and responds with the backend's ID and facts about the namespace.
@@ -253,20 +283,32 @@ func (c *conn) hello(ctx context.Context) (err error) {
 		return err
 	}
 	var args struct {
-		Settings settings
-		Name     string
-		Owner    string // identifies the Python client and its process
-		Backend  string // the ID from the Python client's previous hello, if any
+		helloArgs
+		Owner            string // identifies the Python client and its process
+		AllowUnavailable bool   `json:"allow_unavailable"` // see acquireOrTrip
 	}
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	if args.Settings.AwaitOrigin {
-		ctx = c.notifier.begin(ctx, &outage.Tracker{})
-	}
-	if c.backend, err = c.backends.acquire(ctx, args.Settings, args.Name, args.Backend); err != nil {
+	s, err := args.Settings.resolve()
+	if err != nil {
 		return err
 	}
+	if s.AwaitOrigin {
+		ctx = c.notifier.begin(ctx, &outage.Tracker{})
+	}
+	br := c.backends.breakers.acquire(s, c.backends)
+	if args.AllowUnavailable {
+		c.backend, err = br.acquireOrTrip(ctx, target{settings: s, name: args.Name, backendID: args.Backend})
+	} else {
+		c.backend, err = c.backends.acquire(ctx, s, args.Name, args.Backend)
+	}
+	if err != nil {
+		c.backends.breakers.release(br)
+		return err
+	}
+	c.breaker = br
+	br.use(c.backend)
 	c.client = c.backend.client
 	c.handles = c.backend.handles.acquire(args.Owner)
 	cluster := c.client.ClusterID()
@@ -280,6 +322,7 @@ func (c *conn) hello(ctx context.Context) (err error) {
 		"nested_urls": c.client.NestedURLs(),
 		"granted_url": c.client.GrantedURL(),
 		"writes_back": c.client.WritesBack(), "timeline": c.client.Timeline(),
+		"evicts": c.client.Evicts(),
 	}
 	return nil
 }
@@ -298,7 +341,7 @@ func (c *conn) mapBuffer(context.Context) error {
 	err := c.req.decodeArgs(&size)
 	if err == nil {
 		c.buffers[c.req.slot].free()
-		c.buffers[c.req.slot], fd, err = c.backend.buffers.get(size)
+		c.buffers[c.req.slot], fd, err = c.bufferPool().get(size)
 	}
 	if err != nil {
 		return errors.Join(err, c.sock.send([]byte{0}, nil))
@@ -307,6 +350,14 @@ func (c *conn) mapBuffer(context.Context) error {
 		c.sock.shutdown() // the client would misread a response without the leading byte
 	}
 	return unix.Close(fd)
+}
+
+// bufferPool returns the pool of the connection's backend, or one without devices if it has no backend yet.
+func (c *conn) bufferPool() *bufferPool {
+	if c.backend == nil {
+		return &bufferPool{devices: noDevices{}}
+	}
+	return c.backend.buffers
 }
 
 // stats responds with the fields of the Python class kvd.Stats.
@@ -326,7 +377,7 @@ func (c *conn) stats(context.Context) error {
 	}
 	c.resp.Result = map[string]any{
 		"gets": gets, "bytes": carried, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
-		"hits": s.Hits, "misses": s.Misses,
+		"hits": s.Hits, "misses": s.Misses, "bypassed": c.breaker.bypassed.Load(),
 		"peers": peers, "agent_pid": os.Getpid(), "loaders": loaderStats(c.backend.meters.totals()),
 		"chunks": map[string]uint64{
 			"memory": s.Chunks.Resident + s.Chunks.Memory,

@@ -3,8 +3,9 @@
 //
 // # Protocol
 //
-// Both sides ship in one wheel, so the protocol is not versioned. Its other half is
-// python/src/kvd/_connection.py. A connection carries one request at a time, starting with opHello.
+// Both sides ship in one wheel; compat.Agent has the versions. The protocol's other half is
+// python/src/kvd/_connection.py. A connection carries one request at a time, starting with opHello,
+// or with opAttach if it serves get_or_compute (see computed.go).
 // Closing the connection cancels the request, aborts any open writer and releases any lock. A file that
 // is open for reading, or a segment, belongs to a Python client and stays open until that client's last
 // connection closes. Integers are in native byte order.

@@ -184,13 +184,14 @@ func (c *conn) putEntries() ([]kvd.Entry, error) {
 	return entries, nil
 }
 
-// countMisses counts the gets that Python has skipped during an outage. Their number is the argument.
+// countMisses counts the gets that Python has skipped during an outage. Their number is the argument. Only version 6 of
+// the protocol has this request.
 func (c *conn) countMisses(context.Context) error {
 	var misses uint64
 	if err := c.req.decodeArgs(&misses); err != nil {
 		return err
 	}
-	c.backend.client.CountMisses(misses)
+	c.backend.client.CountGets(0, misses)
 	return nil
 }
 

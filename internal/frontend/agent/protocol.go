@@ -60,6 +60,10 @@ const (
 	opFill
 	opFillRanges
 	opCountMisses
+	opAttach
+	opLookup
+	opStore
+	opDrain
 )
 
 const (
@@ -244,12 +248,22 @@ var exceptions = []struct {
 	{kvd.ErrUnavailable, "UnavailableError"},
 }
 
+// exceptionFor returns the name of the Python class for err.
+func exceptionFor(err error) string {
+	for _, e := range exceptions {
+		if errors.Is(err, e.err) {
+			return e.class
+		}
+	}
+	return "Error"
+}
+
 // remedyFor returns what a Python program can do about err, or "" if its message says all there is.
 func remedyFor(err error) string {
 	switch {
 	case errors.Is(err, kvd.ErrNoCluster):
 		return "pass endpoints=, or set KVD_ENDPOINTS, such as with the export line that kvd dev prints; " +
-			"a client of a bucket's URL needs none"
+			"a client of a bucket's URL needs none, nor does get_or_compute with allow_unavailable=True"
 	case errors.Is(err, kvd.ErrUnauthenticated):
 		return "check token= or token_file= (KVD_TOKEN or KVD_TOKEN_FILE), and the client's certificate if it needs one"
 	case errors.Is(err, kvd.ErrNotListed):
@@ -265,15 +279,9 @@ func newFailure(err error) *failure {
 	if err == nil {
 		return nil
 	}
-	f := &failure{Class: "Error", Message: err.Error()}
+	f := &failure{Class: exceptionFor(err), Message: err.Error()}
 	if remedy := remedyFor(err); remedy != "" {
 		f.Message += "; " + remedy
-	}
-	for _, e := range exceptions {
-		if errors.Is(err, e.err) {
-			f.Class = e.class
-			break
-		}
 	}
 	if e, ok := errors.AsType[*kvd.ConflictError](err); ok {
 		f.Version = e.Current

@@ -50,10 +50,11 @@ func (c *Client) countGets(results []kvd.Result, opts []ReadOption) []kvd.Result
 	return results
 }
 
-// CountMisses counts gets that the caller has treated as misses without an answer, because the cluster was down.
-func (c *Client) CountMisses(misses uint64) {
+// CountGets counts gets that the caller has answered itself. For example, it may have treated them as misses because
+// the cluster was down.
+func (c *Client) CountGets(hits, misses uint64) {
 	if c.Evicts() {
-		c.noteGets(getTally{misses: misses})
+		c.noteGets(getTally{hits: hits, misses: misses})
 	}
 }
 

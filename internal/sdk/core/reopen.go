@@ -17,14 +17,24 @@ import (
 // Readers, Listings and the views of revisions have no replacement, because their versions and indexes are gone.
 
 // WatchDrop is for a front end that dials the next Client itself. The result is done once only another namespace can
-// serve the Client's URL, and calls then wait until the Client is closed. With [Client.AwaitCredentials], they also
-// wait while its named namespace is gone, or its token does not grant what it has opened.
+// serve the Client's URL, or has taken the name of its namespace that evicts. Calls then wait until the Client is
+// closed. With [Client.AwaitCredentials], they also wait while its named namespace is gone, or its token does not
+// grant what it has opened.
 func (c *Client) WatchDrop() context.Context {
 	layers, err := c.backend.layers()
 	if err != nil {
 		return context.Background()
 	}
 	return layers.Cluster.WatchDrop()
+}
+
+// WatchSuccessor returns a context that is done before the Client sends anything to a successor of its current cluster.
+func (c *Client) WatchSuccessor() context.Context {
+	layers, err := c.backend.layers()
+	if err != nil {
+		return context.Background()
+	}
+	return layers.Cluster.WatchSuccessor()
 }
 
 // A replacement is dialed when it is first needed. It is safe for concurrent use.

@@ -242,7 +242,7 @@ func (c *connector) adoptCluster(o *kvdv1.SessionOpened) error {
 		return nil
 	}
 	have := c.namespace.Load()
-	if replaces(o, have) {
+	if c.drops.replaces(o, have) {
 		c.drops.end(errNewNamespace)
 		return c.drops.endedError()
 	}

@@ -101,9 +101,16 @@ func (w *dropWatcher) judge(ctx context.Context, addr string, denial error) conn
 }
 
 // replaces reports whether a session shows that ns was dropped. An origin has at most one namespace, and
-// IDs only grow.
-func replaces(opened *kvdv1.SessionOpened, ns *Namespace) bool {
-	return ns.Origin != "" && opened.GetOrigin() == ns.Origin && opened.GetNamespaceId() > ns.ID
+// IDs only grow. A namespace that evicts promises to keep nothing, so a front end may go on with the next one of its
+// name.
+func (w *dropWatcher) replaces(opened *kvdv1.SessionOpened, ns *Namespace) bool {
+	if opened.GetNamespaceId() <= ns.ID {
+		return false
+	}
+	if ns.Origin == "" {
+		return ns.Evicts && w.watched.Load()
+	}
+	return opened.GetOrigin() == ns.Origin
 }
 
 // probe asks the node at addr what the token lets the client use.
@@ -113,7 +120,7 @@ func (w *dropWatcher) probe(ctx context.Context, addr string) access {
 	opened, err := w.trySession(ctx, addr, req)
 	lostReads := ns.OneSided && !opened.GetOneSided() // a grant to write opens a session too
 	switch {
-	case replaces(opened, ns):
+	case w.replaces(opened, ns):
 		return accessOtherNamespace
 	case err == nil && opened.GetNamespaceId() == ns.ID && !lostReads:
 		return accessSameNamespace
@@ -132,7 +139,7 @@ func (w *dropWatcher) probe(ctx context.Context, addr string) access {
 	}
 	opened, err = w.trySession(ctx, addr, req)
 	switch {
-	case replaces(opened, ns), err == nil && opened.GetOrigin() != ns.Origin:
+	case w.replaces(opened, ns), err == nil && opened.GetOrigin() != ns.Origin:
 		return accessOtherNamespace
 	case w.c.cfg.Writable && conn.ReasonOf(err) == kvdv1.ErrorDetail_REASON_ORIGIN_MISCONFIGURED:
 		return accessOtherNamespace // its directory does not exist yet, so only a writer can create it

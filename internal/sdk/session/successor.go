@@ -24,6 +24,21 @@ type lineage struct {
 	mu        sync.Mutex
 	current   *kvdv1.SessionOpened // from a node of the client's cluster
 	unrelated bool                 // the latest node that answered is not of that cluster or a successor
+	epoch     context.Context      // done once the client leaves that cluster; nil until it is needed
+	endEpoch  context.CancelCauseFunc
+}
+
+var errSuccessor = errors.New("the cluster was replaced by its successor")
+
+// WatchSuccessor returns a context that is done before the client moves on from its current cluster.
+func (c *Cluster) WatchSuccessor() context.Context {
+	l := &c.connector.lineage
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.epoch == nil {
+		l.epoch, l.endEpoch = context.WithCancelCause(context.Background())
+	}
+	return l.epoch
 }
 
 // note records that a node of the client's cluster has opened a session.
@@ -99,10 +114,15 @@ func (l *lineage) advance(o *kvdv1.SessionOpened) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.unrelated = !o.Ancestry().Succeeds(l.current.Ancestry()) || !sameNamespace(o, l.current)
-	if !l.unrelated {
-		l.current = o
+	if l.unrelated {
+		return false
 	}
-	return !l.unrelated
+	l.current = o
+	if l.epoch != nil {
+		l.endEpoch(errSuccessor)
+		l.epoch = nil
+	}
+	return true
 }
 
 func (s *Session) withServer() bool {

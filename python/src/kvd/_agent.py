@@ -48,8 +48,8 @@ def local_environment() -> str:
     return hashlib.sha256(repr(variables).encode()).hexdigest()
 
 
-def connect(sock: socket.socket, environment: str | None) -> None:
-    """Connect `sock` to the agent of this process group, starting it if necessary.
+def connect(sock: socket.socket, environment: str | None, start: bool = True) -> None:
+    """Connect `sock` to the agent of this process group, starting it if necessary and allowed.
 
     An agent gives the local cache the credentials in its own environment. A client that may use
     that cache therefore selects its agent by the `local_environment` of its creation, and so keeps
@@ -58,7 +58,7 @@ def connect(sock: socket.socket, environment: str | None) -> None:
     directory = Path(tempfile.gettempdir(), f"kvd-agent-{os.geteuid()}")
     environments = [None] if environment is None else [environment, local_environment()]
     try:
-        _connect(sock, directory, [_socket_name(each) for each in environments])
+        _connect(sock, directory, [_socket_name(each) for each in environments], start)
     except OSError as error:
         raise AgentError(f"failed to connect to the agent in {directory}: {error}") from error
     peer = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
@@ -67,7 +67,7 @@ def connect(sock: socket.socket, environment: str | None) -> None:
         raise AgentError(f"the agent in {directory} runs as another user ({uid})")
 
 
-def _connect(sock: socket.socket, directory: Path, names: list[str]) -> None:
+def _connect(sock: socket.socket, directory: Path, names: list[str], start: bool) -> None:
     """Connect to the first of the named agents that is running, or else start the last."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     fd = os.open(directory, os.O_DIRECTORY | os.O_NOFOLLOW)
@@ -78,7 +78,8 @@ def _connect(sock: socket.socket, directory: Path, names: list[str]) -> None:
         # Socket addresses are limited to 107 bytes.
         addresses = [f"/proc/self/fd/{fd}/{name}" for name in names]
         if all(sock.connect_ex(address) != 0 for address in addresses):
-            _start(directory / names[-1])
+            if start:
+                _start(directory / names[-1])
             sock.connect(addresses[-1])
     finally:
         os.close(fd)

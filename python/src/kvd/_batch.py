@@ -97,14 +97,11 @@ class Fetcher:
         scope: Scope,
         default: Any = RAISE,
         views: bool = False,
-        max_bytes: int | None = None,
     ) -> None:
-        """`max_bytes` limits the values of one request to less than a buffer can hold."""
         self._pool = pool
         self._scope = scope
         self._default = default
         self._views = views
-        self._max_bytes = max_bytes
 
     def fetch(self, keys: list[Any]) -> list[Any]:
         values, failures = self._pool.run(self._exchange, keys)
@@ -162,7 +159,7 @@ class Fetcher:
         return slot, buffer
 
     def _send(self, connection: Connection, keys: list[Any], slot: int) -> None:
-        connection.send(Op.GET, keys, self._max_bytes, self._scope, slot)
+        connection.send(Op.GET, keys, None, self._scope, slot)
 
     def _receive(
         self, connection: Connection, keys: list[Any], slot: int, buffer: SharedBuffer
@@ -182,8 +179,7 @@ class Fetcher:
 
     def resolve(self, keys: list[Any], values: list[Any], failures: list[Any]) -> list[Any]:
         """Replace the placeholders for failed keys in `values`, or raise the first error."""
-        max_bytes = self._max_bytes or MAX_BUFFER
-        max_batched = min(max_bytes // 2, MAX_BUFFER // 8)  # a larger value is streamed
+        max_batched = MAX_BUFFER // 8  # a larger value is streamed
         space = sum(map(self._size, values))
         overflow: dict[int, int] = {}  # sizes of the values that did not fit, by key index
         for failure in failures:
@@ -198,8 +194,8 @@ class Fetcher:
                 overflow[index] = failure["size"]
         if overflow:
             space += sum(overflow.values())
-            self._pool.buffer_size = max(min(space, max_bytes), *overflow.values())
-        for group in batched(overflow, len(keys), overflow.__getitem__, max_bytes // 2):
+            self._pool.buffer_size = max(min(space, MAX_BUFFER), *overflow.values())
+        for group in batched(overflow, len(keys), overflow.__getitem__, MAX_BUFFER // 2):
             for index, value in zip(group, self.fetch([keys[i] for i in group]), strict=True):
                 values[index] = value
         return values

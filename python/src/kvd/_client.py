@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from . import _unclosed, _uploads
 from ._batch import RAISE, Fetcher, batched, mutate, put_batch
-from ._compute import ComputeCache, compute_values
+from ._compute import ComputeCache
 from ._connection import MAX_KEYS, Connection, Op, Pool, Scope
 from ._errors import (
     AgentError,
@@ -93,7 +93,8 @@ class Client:
         writable: Allow writes under the URL. Creating the client fails unless both the token and
             the bucket permit writes.
         endpoints: The `host:port` of one or more nodes (KVD_ENDPOINTS). Endpoints are required if
-            `namespace` is a name, or if credentials for a cluster are given.
+            `namespace` is a name and `allow_unavailable` is not set, or if credentials for a
+            cluster are given.
         consistency: The guarantee of the reads that do not specify their own. By default, reads are
             linearizable, except that a read-only cache namespace stays readable without a quorum.
         revision: The ID, tag or file of the revision to read. See `at`.
@@ -107,7 +108,8 @@ class Client:
         allow_unavailable: Return a client even if the cluster cannot be reached within five
             seconds, so that a job that uses `get_or_compute` can start during an outage. Later
             calls then try to connect, and raise the errors listed below. `namespace` must be a
-            name, not a URL.
+            name, not a URL. If there are neither endpoints nor credentials for a cluster,
+            `get_or_compute` keeps its values in this host's local cache.
         transport: How values are read: "auto", "shm" (shared memory), "verbs" (RDMA), "tcp" or
             "grpc". Fallbacks to another transport are reported to the logger "kvd".
         require_rdma: Fail unless every reachable node can be read through an RDMA device.
@@ -210,11 +212,13 @@ class Client:
         self._is_view = False
         self._revision_name = _name_for_agent(revision or "")
         self._pool = Pool(settings)
-        self._computed = ComputeCache(self._pool, namespace)
+        self._computed = ComputeCache(self._pool)
         if allow_unavailable:
             self._computed.connect()
         else:
             self._pool.connect()  # to report errors early
+        if allow_unavailable or self._pool.evicts:
+            self._computed.drain_at_exit()  # for the values of workers, which exit without waiting
         self._endpoints = settings["endpoints"]
         if revision is not None:
             self._scope = self.at(revision)._scope
@@ -241,6 +245,8 @@ class Client:
         loader's worker, or if the environment has KVD_WAIT_FOR_UPLOADS=0. Any other daemonic
         process, such as a worker of `multiprocessing.Pool`, waits in each write instead.
 
+        Both also wait for up to five seconds until the values of `get_or_compute` are stored.
+
         The client is closed even if the call raises or is interrupted, and the cluster then keeps
         uploading. Memory views that the client has returned stay valid, and so do pickled copies
         of the client.
@@ -251,6 +257,7 @@ class Client:
         """
         try:
             if not self._is_view:
+                self._computed.drain()
                 _uploads.wait_for_client(self._pool)
         finally:
             self._disconnect()
@@ -305,16 +312,21 @@ class Client:
     ) -> builtins.list[Any]:
         """Return the value of each key, computing and storing the values that the cluster lacks.
 
-        A value is `bytes`, a NumPy array, a PyTorch tensor, or a dictionary from strings to values
-        of these three types. Each value is stored as a safetensors file. Both a hit and a miss
-        return the decoded form of that file, which is a contiguous copy that belongs to the caller
-        and has no gradient.
+        A value is `bytes`, a string, a number, a NumPy array, a PyTorch tensor, or a dictionary
+        from strings to values of these types. Each value is stored as a safetensors file. Both a
+        hit and a miss return the decoded form of that file, which is a contiguous copy that belongs
+        to the caller and has no gradient.
+
+        In a namespace that evicts, the call does not wait until its values are stored. This client
+        and its copies in a loader's workers see them at once, and other clients a moment later. A
+        value that is not stored within five seconds is discarded.
 
         If the cluster is down or full, or makes no progress for five seconds, the call computes the
         values anyway, logs one warning, and counts the values in `Stats.bypassed`. Later calls skip
         the cluster until a probe in the background succeeds. If the cluster is merely full, they
         skip only the puts of values that are at least as large as a value that the cluster has
-        refused. See also the client's argument `allow_unavailable`.
+        refused. A drop of a namespace that evicts counts as an outage once the job has used it. See
+        also the client's argument `allow_unavailable`.
 
         Args:
             keys: The keys to look up. Each key must name everything that its value depends on. For
@@ -338,12 +350,8 @@ class Client:
         if isinstance(keys, str | bytes):
             raise TypeError("keys must be an iterable of keys, not a single key")
         given = list(keys)
-
-        def compute_at(positions: builtins.list[int]) -> Iterator[object]:
-            return compute_values(compute, [given[position] for position in positions])
-
-        encoded = [_encode_new_key(key) for key in given]
-        return self._computed.get_or_compute(self._scope, encoded, compute_at, device)
+        encoded = list(map(_encode_new_key, given))
+        return self._computed.get_or_compute(self._scope, given, encoded, compute, device)
 
     @overload
     def get_views(
@@ -953,28 +961,19 @@ class Client:
         return job
 
     def stats(self) -> Stats:
-        """Return counters, the transport in use for each node, and the times of data loaders."""
-        bypassed = self._computed.bypassed
-        if self._computed.is_skipping and not self._pool.has_connected:  # see allow_unavailable
-            return Stats(
-                gets={},
-                hits=0,
-                misses=0,
-                bytes={},
-                chunks={},
-                fallbacks={},
-                retries={},
-                writes=0,
-                peers=[],
-                loaders=[],
-                agent_pid=0,
-                bypassed=bypassed,
-            )
-        _, trailer = self._pool.run(Connection.call, Op.STATS)
-        fields = trailer["result"]
+        """Return counters, the transport in use for each node, and the times of data loaders.
+
+        The call first waits until the values of `get_or_compute` are stored or discarded.
+        """
+        if self._pool.has_connected:
+            _, trailer = self._pool.run(Connection.call, Op.STATS)
+            fields = trailer["result"]
+        else:  # see allow_unavailable
+            fields = self._computed.stats()
+        fields["bypassed"] += self._computed.unreported
         peers = [Peer(**peer) for peer in fields.pop("peers")]
         loaders = [LoaderStats(**loader) for loader in fields.pop("loaders")]
-        return Stats(peers=peers, loaders=loaders, bypassed=bypassed, **fields)
+        return Stats(peers=peers, loaders=loaders, **fields)
 
     def _scope_for(self, consistency: Consistency | None) -> Scope:
         if consistency is None:
@@ -1013,7 +1012,7 @@ class Client:
         if self._scope.timeout_ns:  # opening a URL can wait for the bucket too
             changes["await_origin"] = False
         other._pool = Pool(self._pool._settings | changes)
-        other._computed = ComputeCache(other._pool, namespace)
+        other._computed = ComputeCache(other._pool)
         other._pool.connect()
         return other
 

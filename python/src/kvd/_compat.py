@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from ._errors import IncompatibleError
 
-AGENT_PROTOCOL = 6  # compat.Agent in Go
+AGENT_PROTOCOL = 7  # compat.Agent in Go
 
 
 class Versions(NamedTuple):
@@ -30,8 +30,8 @@ SAMPLE_INDEX = Versions(2, 2)
 LOADER_STATE = Versions(2, 2)
 """Covers the states of loaders and datasets, their digests, and the order behind a position."""
 
-COMPUTED_VALUE = Versions(1, 1)
-"""Covers the values that `Client.get_or_compute` stores."""
+COMPUTED_VALUE = Versions(1, 2)
+"""Covers the values that `Client.get_or_compute` stores. Only numbers and strings need format 2."""
 
 
 def package_version() -> str:

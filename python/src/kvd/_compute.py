@@ -1,231 +1,367 @@
 """The implementation of `Client.get_or_compute`.
 
-A call gets its keys, computes the missing values and puts them. The cluster only saves time, so an
-outage must cost little of it. Requests have a bounded size, which makes each response a sign of
-progress, and a `StallLimit` ends the wait for one. After a failure, a `Breaker` lets later calls
-skip the cluster. Gets and puts have one each, because a cluster that is full still has hits.
+A call looks its keys up, computes the missing values, and hands them to the agent. The agent deals
+with the cluster and its outages (see computed.go in the Go package internal/frontend/agent). This
+module only makes sure that an agent that hangs, or that cannot be reached, does not fail the job.
 """
 
 from __future__ import annotations
 
-import functools
+import array
+import contextlib
 import itertools
+import multiprocessing
+import os
+import struct
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
-from ._batch import Fetcher, batched, put_batch
-from ._breaker import OUTAGE_ERRORS, Breaker, SharedNumbers
-from ._connection import Connection, Op, Pool, Scope, StallLimit
+from . import _uploads
+from ._batch import MAX_BUFFER, batched
+from ._connection import Connection, HungError, Op, Pool, Response, Scope
 from ._encoding import decode, encode
-from ._errors import ConflictError, Error, ExhaustedError, InvalidError
+from ._errors import AgentError, Error, ExhaustedError, InvalidError, UnavailableError
+from ._exit import on_normal_exit
 from ._log import counted, log
-from ._types import decode_key, write_options
+from ._types import decode_key
 
 K = TypeVar("K")
+T = TypeVar("T")
 
-STALL_SECONDS = 5.0
-"""The `StallLimit` of a call. It exceeds the time in which a value on a silent host misses."""
+_DEADLINE_NS = 5_750_000_000  # the agent itself waits for the cluster for at most five seconds
+_RETRY_SECONDS = 1  # the time for which calls skip an agent that cannot be reached
+_SAME_OUTAGE_SECONDS = 60  # failures that follow each other within this time get one warning
+_MAX_IDLE = 32
 
 _REQUEST_KEYS = 512
-_GET_BYTES = 16 << 20
+_MIN_BUFFER = 1 << 20
+_GET_BYTES = 16 << 20  # lookupBytes in Go
 _PUT_BYTES = 4 << 20
-_SAME_OUTAGE_NS = 60 * 10**9  # failures that follow each other within this time get one warning
+_SPAN = struct.Struct("qq")
+_TOO_LARGE = -2  # in place of a value's start, with its size as the end; -1 is a miss
 
-# These are indexes of the shared numbers.
-_SKIP_GETS, _SKIP_PUTS, _BYPASSED, _LAST_FAILURE_NS, _UNCOUNTED_MISSES = range(5)
+_AGENT_FAILURES = AgentError, ExhaustedError, OSError  # the last two come from mapping a buffer
 
 _Pair = tuple[bytes, bytes]  # a key and its encoded value
+
+
+class _Connection(Connection):
+    """A connection for `get_or_compute`. A wait for the agent ends at the deadline."""
+
+    buffer_size = _MIN_BUFFER
+
+    def _check_agent(self) -> NoReturn:
+        raise HungError
+
+    def look_up(
+        self, keys: list[bytes], scope: Scope, is_first: bool
+    ) -> tuple[memoryview, Response]:
+        """Return the memory that has the values, and the response that says where."""
+        slot, buffer = self.buffer(self.buffer_size)
+        self.send(Op.LOOKUP, keys, None if is_first else True, scope, slot)
+        return memoryview(buffer.memory), self.receive()
+
+    def store(self, pairs: list[_Pair], scope: Scope) -> None:
+        keys, values = zip(*pairs, strict=True)
+        sizes = array.array("Q", map(len, values))
+        self.buffer_size = max(self.buffer_size, sum(sizes))
+        slot, buffer = self.buffer(self.buffer_size)
+        buffer.write(values)
+        try:
+            _, trailer = self.call(Op.STORE, (sizes.tobytes(), *keys), None, scope, slot)
+        except BaseException as error:
+            if not self.ready and not isinstance(error, AgentError):
+                self._await_abandoned()
+            raise
+        self.unflushed = trailer.get("unflushed") or self.unflushed
 
 
 class ComputeCache:
     """Uses a client's namespace as a cache of computed values. It is safe for concurrent use."""
 
-    def __init__(self, pool: Pool, namespace: str) -> None:
+    def __init__(self, pool: Pool) -> None:
         self._pool = pool
-        self._namespace = namespace
-        self._numbers = SharedNumbers()
-        self._gets = Breaker(self._numbers, _SKIP_GETS)
-        self._puts = Breaker(self._numbers, _SKIP_PUTS)
+        self._idle: list[_Connection] = []
+        self._has_read = False  # from a namespace that evicts, so that a drop is now an outage
+        self._drain_pid = 0  # the process in which `drain_at_exit` was called
+        # The rest is about failures of the agent.
+        self._hung: _Connection | None = None  # calls skip the agent until it ends this connection
+        self._retry_at = 0.0
+        self._last_failure = -float("inf")
+        self._unreported: dict[int, int] = {}  # by process, so that a child starts with none
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ComputeCache, (self._pool,)
 
     @property
-    def bypassed(self) -> int:
-        """See `Stats.bypassed`."""
-        return self._numbers.get(_BYPASSED)
-
-    @property
-    def is_skipping(self) -> bool:
-        """Whether calls skip the cluster, because it is down."""
-        return self._gets.is_open
-
-    def close(self) -> None:
-        self._gets.stop_probe()
-        self._puts.stop_probe()
+    def unreported(self) -> int:
+        """The bypassed values of which the agent does not know."""
+        return self._unreported.get(os.getpid(), 0)
 
     def connect(self) -> None:
         """Connect now if the cluster is available, and otherwise in the background."""
+        call = _Call(self)
         try:
-            self._connect()
-        except OUTAGE_ERRORS as error:
-            self._open(self._gets, error)
-            self._gets.probe(self._connect)
+            # This connection keeps the agent's breaker, and so its probe, alive.
+            if call.request(lambda connection: True):
+                try:
+                    self._pool.try_to_connect()
+                    call.disconnect()  # the next connection asks for the pool's backend
+                except UnavailableError:
+                    call.request(_Connection.call, Op.STATS)  # whose response has the warning
+        finally:
+            call.end()
+
+    def stats(self) -> dict[str, Any]:
+        """Return the fields of `Stats` without waiting for a cluster that is down."""
+        fields: dict[str, Any] = {"peers": [], "loaders": []}
+        fields |= {name: {} for name in ("gets", "bytes", "chunks", "fallbacks", "retries")}
+        fields |= dict.fromkeys(("hits", "misses", "writes", "agent_pid", "bypassed"), 0)
+        call = _Call(self)
+        try:
+            response = call.request(_Connection.call, Op.STATS)
+        finally:
+            call.end()
+        return fields | (response[1]["result"] if response else {})
+
+    def drain_at_exit(self) -> None:
+        """Make `drain` and a normal exit of this process wait for the agent's queue.
+
+        A daemonic process, such as a loader's worker, leaves the wait to its parent.
+        """
+        self._drain_pid = os.getpid()
+        if not multiprocessing.current_process().daemon:
+            _undrained[self._pool.settings_key] = self._pool.environment, self._pool.greeting()
+            on_normal_exit(_drain_all)
+
+    def drain(self) -> None:
+        """Wait until the queued values are stored or discarded."""
+        if self._drain_pid and not self._pool.is_closed and not self._is_skipping():
+            _drain(self._pool.environment, self._pool.greeting())
+
+    def close(self) -> None:
+        while connection := self._pop():
+            connection.close()
+        if self._hung:
+            self._hung.close()
 
     def get_or_compute(
         self,
         scope: Scope,
-        keys: list[bytes],
-        compute: Callable[[list[int]], Iterable[object]],
+        keys: list[K],
+        encoded_keys: list[bytes],
+        compute: Callable[[list[K]], Iterable[object]],
         device: Any,
     ) -> list[Any]:
-        """Return the value of each key. `compute` gets the positions of the missing ones."""
-        positions: dict[bytes, list[int]] = {}
-        for position, key in enumerate(keys):
-            positions.setdefault(key, []).append(position)
         results: list[Any] = [None] * len(keys)
+        positions: dict[bytes, list[int]] = {}  # of the keys that have no result yet
+        for position, key in enumerate(encoded_keys):
+            positions.setdefault(key, []).append(position)
 
         def set_results(key: bytes, data: bytes | memoryview) -> None:
             # Each occurrence of a key gets its own copy, which the caller may change in place.
-            for position in positions[key]:
+            for position in positions.pop(key):
                 results[position] = decode(key, data, device)
 
-        limit = StallLimit(STALL_SECONDS)
-        for key, view in self._get_or_skip(scope, list(positions), limit):
-            set_results(key, view)
-        missing = [key for key, (first, *_) in positions.items() if results[first] is None]
-        if not missing:
-            return results
-
-        values = compute([positions[key][0] for key in missing])
-        computed = _encode_all(missing, values)
-        for key, data in computed:
-            set_results(key, data)
-        stored = self._put_or_skip(scope, computed, limit)
-        if stored < len(computed):
-            self._numbers.add(_BYPASSED, len(computed) - stored)
-            self._numbers.swap(_LAST_FAILURE_NS, time.monotonic_ns())
+        call = _Call(self)
+        try:
+            call.look_up(list(positions), scope, set_results)
+            if positions:
+                missing = [keys[first] for first, *_ in positions.values()]
+                pairs = _encode_all(list(positions), _compute_values(compute, missing))
+                for key, data in pairs:
+                    set_results(key, data)
+                call.store(pairs, scope)
+        finally:
+            call.end()
         return results
 
-    def _get_or_skip(
-        self, scope: Scope, keys: list[bytes], limit: StallLimit
-    ) -> Iterator[tuple[bytes, memoryview]]:
-        """Yield the keys that the cluster has, with their values, until it fails."""
-        unanswered = len(keys)
-        for batch in batched(keys, _REQUEST_KEYS):
-            if not self._gets.is_open:
-                try:
-                    self._count_skipped(limit)
-                    yield from self._get(scope, batch, limit)
-                    unanswered -= len(batch)
-                    continue
-                except (*OUTAGE_ERRORS, ExhaustedError) as error:
-                    self._open(self._gets, error)
-            self._numbers.add(_UNCOUNTED_MISSES, unanswered)
-            self._gets.probe(functools.partial(self._probe_gets, scope, batch))
-            return
-
-    def _count_skipped(self, limit: StallLimit) -> None:
-        """Report the gets of an outage as misses, so that the hit rate is the one that jobs see."""
-        if not self._numbers.get(_UNCOUNTED_MISSES):
-            return
-        misses = self._numbers.swap(_UNCOUNTED_MISSES, 0)
+    def _pop(self) -> _Connection | None:
         try:
-            with limit.apply():
-                self._pool.run(Connection.call, Op.COUNT_MISSES, (), misses)
+            return self._idle.pop()
+        except IndexError:
+            return None
+
+    def _acquire(self) -> _Connection | None:
+        """Return a connection, or None while calls skip the agent."""
+        if self._pool.is_closed:
+            raise InvalidError("the client is closed")
+        if self._retry_at and self._is_skipping():
+            return None
+        while connection := self._pop():
+            if connection.ready:  # false if inherited through a fork
+                return connection
+        return _Connection(_DEADLINE_NS, self._pool.environment)
+
+    def _attach(self, connection: _Connection) -> None:
+        greeting = self._pool.greeting()
+        greeting["has_read"] = self._has_read
+        greeting["bypassed"] = bypassed = self.unreported
+        try:
+            _, trailer = connection.call(Op.ATTACH, args=greeting)
         except Error:
-            self._numbers.add(_UNCOUNTED_MISSES, misses)
+            connection.ready = False
             raise
+        self._bypass(-bypassed)
+        connection.backend = trailer["result"]["backend"]
+        self._pool.check_locks(connection)
 
-    def _put_or_skip(self, scope: Scope, pairs: list[_Pair], limit: StallLimit) -> int:
-        """Store values until the cluster fails, and return how many of them it has."""
-        stored = 0
-        for batch in batched(pairs, _REQUEST_KEYS, _size_of, _PUT_BYTES):
-            if self._gets.is_open or limit.is_exceeded:
-                break
-            unskipped = self._unskipped(batch)
-            failures = self._put(unskipped, limit) if unskipped else []
-            stored += len(unskipped) - len(failures)
-            if failures:
-                self._skip_later_puts(scope, failures)
-        return stored
-
-    def _unskipped(self, pairs: list[_Pair]) -> list[_Pair]:
-        """Return the pairs that the breaker lets through. Its probe gets the smallest other one."""
-        min_size = self._puts.min_skipped_size
-        if not min_size:
-            return pairs
-        if skipped := [pair for pair in pairs if _size_of(pair) >= min_size]:
-            self._puts.probe(functools.partial(self._probe_puts, min(skipped, key=_size_of)))
-        return [pair for pair in pairs if _size_of(pair) < min_size]
-
-    def _skip_later_puts(self, scope: Scope, failures: list[tuple[_Pair, Error]]) -> None:
-        outages = [failure for failure in failures if not isinstance(failure[1], ExhaustedError)]
-        if outages:
-            pair, error = outages[0]
-            self._open(self._puts, error)
-            self._gets.open()  # the next get would probably stall too
-            self._gets.probe(functools.partial(self._probe_gets, scope, [pair[0]]))
+    def _release(self, connection: _Connection) -> None:
+        if connection.ready and not self._pool.is_closed and len(self._idle) < _MAX_IDLE:
+            self._idle.append(connection)
         else:
-            pair, error = min(failures, key=lambda failure: _size_of(failure[0]))
-            self._puts.open(_size_of(pair))
-            self._warn(
-                f"get_or_compute does not cache values of {_size_of(pair):,} bytes or more in "
-                f"{self._namespace!r} while there is no room for them: {error}"
-            )
-        self._puts.probe(functools.partial(self._probe_puts, pair))
+            connection.close()
 
-    def _open(self, breaker: Breaker, cause: Error) -> None:
-        breaker.open()
-        self._warn(
-            f"get_or_compute does not cache values in {self._namespace!r} until the cluster "
-            f"recovers: {cause}"
-        )
+    def _is_skipping(self) -> bool:
+        hung = self._hung
+        if hung and not hung.closed and not hung.has_ended():
+            return True
+        self._hung = None
+        if time.monotonic() < self._retry_at and not hung:
+            return True
+        self._retry_at = 0
+        return False
 
-    def _warn(self, message: str) -> None:
-        """Log the first failure of an outage."""
-        now = time.monotonic_ns()
-        previous = self._numbers.swap(_LAST_FAILURE_NS, now)
-        if not previous or now - previous > _SAME_OUTAGE_NS:
-            log.warning("%s", message)
+    def _fail(self, connection: _Connection | None, cause: Exception) -> None:
+        """Make later calls skip the agent for a moment, or for as long as it hangs."""
+        now = time.monotonic()
+        self._retry_at = now + _RETRY_SECONDS
+        if connection and isinstance(cause, HungError):
+            connection.shut_down()
+            self._hung = connection
+        elif connection:
+            connection.close()
+        if now - self._last_failure > _SAME_OUTAGE_SECONDS:
+            message = "get_or_compute does not cache values in %r until its agent works again: %s"
+            log.warning(message, self._pool.namespace, cause)
+        self._last_failure = now
 
-    def _connect(self) -> None:
-        with StallLimit(STALL_SECONDS).apply():
-            self._pool.connect()
+    def _bypass(self, values: int) -> None:
+        self._unreported[os.getpid()] = self.unreported + values
 
-    def _get(
-        self, scope: Scope, keys: list[bytes], limit: StallLimit
-    ) -> list[tuple[bytes, memoryview]]:
-        fetcher = Fetcher(self._pool, scope, None, views=True, max_bytes=_GET_BYTES)
-        with limit.apply():
-            views = fetcher.fetch(keys)
-        return [(key, view) for key, view in zip(keys, views, strict=True) if view is not None]
 
-    def _put(self, pairs: list[_Pair], limit: StallLimit) -> list[tuple[_Pair, Error]]:
-        """Return the pairs that an outage or a lack of room has kept out. Raise other errors."""
-        # If another process has been faster, its value stays. An immutable namespace requires that.
-        options = write_options(if_absent=True)
-        with limit.apply():
-            results = put_batch(self._pool, pairs, options, _PUT_BYTES)
-        failures: list[tuple[_Pair, Error]] = []
-        for pair, result in zip(pairs, results, strict=True):
-            if isinstance(result, (*OUTAGE_ERRORS, ExhaustedError)):
-                failures.append((pair, result))
-            elif isinstance(result, Error) and not isinstance(result, ConflictError):
-                raise result
-        return failures
+class _Call:
+    """One call of a `ComputeCache`. It keeps its connection, which has its stall limit."""
 
-    def _probe_gets(self, scope: Scope, keys: list[bytes]) -> None:
-        self._get(scope, keys, StallLimit(STALL_SECONDS))
+    __slots__ = "_cache", "_connection", "_has_failed"
 
-    def _probe_puts(self, pair: _Pair) -> None:
-        for _, error in self._put([pair], StallLimit(STALL_SECONDS)):
-            raise error
+    def __init__(self, cache: ComputeCache) -> None:
+        self._cache = cache
+        self._connection: _Connection | None = None
+        self._has_failed = False
+
+    def request(self, send: Callable[..., T], *args: Any) -> T | None:
+        """Return `send(connection, *args)`, or None if the agent has failed."""
+        cache = self._cache
+        may_retry = True
+        while not self._has_failed:
+            try:
+                connection = self._connection
+                if connection is None or not connection.ready:
+                    self._connection = None
+                    connection = self._connection = cache._acquire()
+                    if connection is None:
+                        break
+                    if not connection.ready:
+                        cache._attach(connection)
+                return send(connection, *args)
+            except _AGENT_FAILURES as error:
+                if isinstance(error, Error) and not isinstance(error, AgentError | ExhaustedError):
+                    raise  # a denial is an OSError too
+                if may_retry and type(error) is AgentError and self._connection:  # it has exited
+                    may_retry = False
+                    self.disconnect()
+                    cache.close()
+                    continue
+                cache._fail(self._connection, error)
+                self._connection = None
+                break
+        self._has_failed = True
+        return None
+
+    def disconnect(self) -> None:
+        if self._connection:
+            self._connection.close()
+            self._connection = None
+
+    def end(self) -> None:
+        if connection := self._connection:
+            unflushed = connection.unflushed
+            connection.unflushed = 0
+            if connection.buffer_size > MAX_BUFFER:
+                connection.close()
+            self._cache._release(connection)
+            if unflushed:
+                _uploads.add(self._cache._pool, unflushed)
+
+    def look_up(
+        self, keys: list[bytes], scope: Scope, found: Callable[[bytes, memoryview], None]
+    ) -> None:
+        """Pass each value that the cache has to `found`, which must not keep the view."""
+        requests = [keys[i : i + _REQUEST_KEYS] for i in range(0, len(keys), _REQUEST_KEYS)]
+        for batch in requests:  # which grows
+            response = self.request(_Connection.look_up, batch, scope, batch is requests[0])
+            if response is None:
+                return
+            memory, (body, trailer) = response
+            if trailer and trailer.get("result"):
+                self._cache._has_read = True
+            too_large = {}
+            for key, (start, end) in zip(batch, _SPAN.iter_unpack(body), strict=True):
+                if start >= 0:
+                    found(key, memory[start:end])
+                elif start == _TOO_LARGE:
+                    too_large[key] = end
+            if too_large:
+                requests += self._make_room(too_large, len(memory))
+
+    def _make_room(self, sizes: dict[bytes, int], buffer_size: int) -> list[list[bytes]]:
+        """Enlarge the buffer for values that did not fit, and return the requests for them."""
+        assert self._connection
+        total = min(buffer_size + sum(sizes.values()), _GET_BYTES)
+        self._connection.buffer_size = max(buffer_size, total, *sizes.values())
+        small = [key for key, size in sizes.items() if size <= _GET_BYTES // 2]
+        large = [[key] for key, size in sizes.items() if size > _GET_BYTES // 2]
+        return [*batched(small, _REQUEST_KEYS, sizes.__getitem__, _GET_BYTES // 2), *large]
+
+    def store(self, pairs: list[_Pair], scope: Scope) -> None:
+        cache = self._cache
+        if cache._has_read and cache._drain_pid != os.getpid():
+            cache.drain_at_exit()
+        for batch in batched(pairs, _REQUEST_KEYS, _size_of, _PUT_BYTES):
+            self.request(_Connection.store, batch, scope)
+            if self._has_failed:
+                cache._bypass(len(batch))
+
+
+# The clients for whose values this process waits at exit, by their settings. It must not keep them
+# open, so it has only the environment and the greeting of each.
+_undrained: dict[str, tuple[str | None, dict[str, Any]]] = {}
+
+os.register_at_fork(after_in_child=_undrained.clear)
+
+
+def _drain_all() -> None:
+    while _undrained:
+        _drain(*_undrained.popitem()[1])
+
+
+def _drain(environment: str | None, greeting: dict[str, Any]) -> None:
+    # Without an agent, there is no queue.
+    with (
+        contextlib.suppress(AgentError, OSError),
+        contextlib.closing(_Connection(_DEADLINE_NS, environment, start=False)) as connection,
+    ):
+        connection.call(Op.ATTACH, args=greeting)
+        connection.call(Op.DRAIN)
 
 
 def _size_of(pair: _Pair) -> int:
     return len(pair[1])
 
 
-def compute_values(
+def _compute_values(
     compute: Callable[[list[K]], Iterable[object]], keys: list[K]
 ) -> Iterator[object]:
     """Yield the results of a user's function, or raise if they may not match the keys."""

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import itertools
 import json
 import logging
-import math
 import os
 import select
 import socket
@@ -18,6 +16,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError
+from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple, TypeVar
 
 from . import _agent, _uploads
@@ -30,7 +29,6 @@ from ._errors import (
     InvalidError,
     LockLostError,
     OutcomeUnknownError,
-    TimedOutError,
     from_failure,
 )
 from ._log import log
@@ -73,13 +71,21 @@ def _close_inherited() -> None:
 os.register_at_fork(after_in_child=_close_inherited)
 
 
-def _new_socket(timeout: int) -> socket.socket:
+def _new_socket(timeout: float) -> socket.socket:
     """Return a socket that raises `BlockingIOError` after `timeout` seconds without progress."""
     sock = socket.socket(socket.AF_UNIX)
     sock.settimeout(None)  # a Python timeout would add a poll to every send and receive
+    timeval = struct.pack("ll", int(timeout), int(timeout % 1 * 1e6))
     for option in socket.SO_RCVTIMEO, socket.SO_SNDTIMEO:
-        sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", timeout, 0))
+        sock.setsockopt(socket.SOL_SOCKET, option, timeval)
     return sock
+
+
+class HungError(AgentError):
+    """The agent is running, but does not answer."""
+
+    def __init__(self, message: str = "the kvd-agent helper process is not responding") -> None:
+        super().__init__(message)
 
 
 class Op:
@@ -92,7 +98,8 @@ class Op:
     GET_RANGES, PREFETCH, RUN_OWNERS, WRITE_ORDER = range(29, 33)
     WAIT, ADD, LOCK, UNLOCK = range(33, 37)
     SAVE_REVISION, REOPEN = range(37, 39)
-    FILL, FILL_RANGES, COUNT_MISSES = range(39, 42)
+    FILL, FILL_RANGES = range(39, 41)
+    ATTACH, LOOKUP, STORE, DRAIN = range(42, 46)
 
 
 class Scope(NamedTuple):
@@ -113,47 +120,6 @@ class Scope(NamedTuple):
 _DEFAULT_SCOPE = Scope()
 
 
-class StallLimit:
-    """Limits the waits for the agent during one call, whatever requests that makes.
-
-    No two waits may together take longer than `seconds`. With five seconds, a call can thus make
-    any number of requests that take two each. But if its get has taken four, its put has only one.
-
-    Unlike a request's timeout, this also covers connecting, files, and an agent that hangs.
-    """
-
-    def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
-        self._longest = 0.0
-        self.is_exceeded = False
-
-    @contextlib.contextmanager
-    def apply(self) -> Iterator[None]:
-        """Limit the waits of this thread during the block."""
-        token = _stall_limit.set(self)
-        try:
-            yield
-        finally:
-            _stall_limit.reset(token)
-
-    def wait(self, sock: socket.socket, event: int) -> None:
-        """Wait until the socket is ready for a `select.poll` event, or raise `TimedOutError`."""
-        poller = select.poll()
-        poller.register(sock, event)
-        left = 0 if self.is_exceeded else max(0, self._seconds - self._longest)
-        start = time.monotonic()
-        is_ready = poller.poll(left * 1000)
-        self._longest = max(self._longest, time.monotonic() - start)
-        if not is_ready:
-            self.is_exceeded = True
-            raise TimedOutError(
-                f"requests made no progress for {self._seconds:g} s; see kvctl cluster health"
-            )
-
-
-_stall_limit = contextvars.ContextVar[StallLimit | None]("stall_limit", default=None)
-
-
 class Connection:
     """A socket and its shared buffers, used by one caller at a time."""
 
@@ -166,9 +132,9 @@ class Connection:
     unflushed = 0
     """The version of a change that awaits upload, until the connection returns to its pool."""
 
-    def __init__(self, timeout_ns: int, environment: str | None = None) -> None:
+    def __init__(self, timeout_ns: int, environment: str | None = None, start: bool = True) -> None:
         self._environment = environment  # see _agent.connect
-        self._timeout = math.ceil(timeout_ns / 1e9)  # whole seconds tolerate scheduling delays
+        self._timeout = max(timeout_ns / 1e9, 1)  # a second tolerates scheduling delays
         self._socket = _new_socket(self._timeout)
         self._poller = select.poll()
         self._poller.register(self._socket, select.POLLIN)
@@ -178,7 +144,7 @@ class Connection:
         self._close_socket = weakref.finalize(self, self._socket.close)
         self._close_socket.atexit = False  # atexit handlers may still need the socket
         _connections.add(self)
-        _agent.connect(self._socket, environment)
+        _agent.connect(self._socket, environment, start)
 
     def __del__(self) -> None:
         # The finalizer of a file in the same reference cycle may return this connection to its
@@ -321,26 +287,21 @@ class Connection:
     def _write(self, request: bytes) -> None:
         self.ready = False
         try:
-            if limit := _stall_limit.get():
-                self._write_within(limit, memoryview(request))
-            else:
-                self._socket.sendall(request, _NO_SIGPIPE)
+            self._socket.sendall(request, _NO_SIGPIPE)
         except BlockingIOError:  # a running agent reads each request at once
-            raise AgentError("the kvd-agent helper process is not responding") from None
+            raise HungError from None
         except ConnectionError as error:
             raise AgentError("the kvd-agent helper process exited") from error
-
-    def _write_within(self, limit: StallLimit, rest: memoryview) -> None:
-        while rest:
-            try:
-                sent = self._socket.send(rest, _NO_SIGPIPE | socket.MSG_DONTWAIT)
-                rest = rest[sent:]
-            except BlockingIOError:
-                limit.wait(self._socket, select.POLLOUT)
 
     def has_response(self) -> bool:
         """Report whether `receive` would return without waiting for the request."""
         return bool(self._poller.poll(0))
+
+    def has_ended(self) -> bool:
+        """Report whether the agent has ended a connection that has been shut down."""
+        poller = select.poll()  # of its own, because several threads may ask
+        poller.register(self._socket, select.POLLHUP)
+        return bool(poller.poll(0))
 
     def receive(self) -> Response:
         """Return the response, or its next part."""
@@ -382,8 +343,6 @@ class Connection:
         return data
 
     def _read_some(self, limit: int, flags: int = 0) -> bytes:
-        if stall_limit := _stall_limit.get():
-            stall_limit.wait(self._socket, select.POLLIN)
         while True:
             try:
                 if data := self._socket.recv(limit, flags):
@@ -403,7 +362,7 @@ class Connection:
                 probe.shutdown(socket.SHUT_WR)
                 probe.recv(1)
         except BlockingIOError:
-            raise AgentError("the kvd-agent helper process is not responding") from None
+            raise HungError from None
         except OSError:
             pass  # a local failure, such as too many open files, says nothing about the agent
 
@@ -492,21 +451,29 @@ _outage_warning = _OutageWarning()
 class Pool:
     """The idle connections of one client.
 
+    Its pickle has only the settings, because `datasets.map`, for example, finds earlier results by
+    the pickle of its function. What a copy needs besides comes from `multiprocessing`, or from the
+    original if that is in the same process. Any other copy connects like a new client.
+
     It relies on atomic list operations instead of a lock, which a fork or a signal handler could
     find held forever.
     """
 
     def __init__(self, settings: dict[str, Any]) -> None:
+        self._initialize(settings)
+        _originals[self._id] = self
+
+    def _initialize(self, settings: dict[str, Any]) -> None:
         self._settings = settings
-        self._environment = _agent.local_environment() if settings["local"] else None
-        self._store_variables = _agent.store_variables()  # may hold a secret, so it is not pickled
+        self.environment = _agent.local_environment() if settings["local"] else None
+        self._store_variables = _agent.store_variables()  # may hold a secret
         self._id = os.urandom(16).hex()
-        # The backend that this client has opened. Forked and pickled copies keep it, so that a new
-        # worker does not make the job ask the origin again.
+        # The backend that this client has opened. Copies keep it, so that a new worker does not
+        # make the job ask the origin again.
         self._backend = ""
         self.timeout_ns: int = settings["timeout"]
         self._hello: dict[str, Any] = {}  # the agent's latest answer to Op.HELLO
-        self._closed = False
+        self.is_closed = False
         self._idle: list[Connection] = []
         self.locks: set[Connection] = set()  # those that hold a lock
         # The agent discards its counters and open readers with their last connection.
@@ -515,14 +482,29 @@ class Pool:
         self.buffer_size = 1 << 20  # grows to fit the client's batches
         self.local = threading.local()  # what each thread keeps until the client is closed
 
+    def _peers(self) -> list[Pool]:
+        """Return the open clients with equal settings that this process has created."""
+        pools = (reference() for reference in _originals.valuerefs())
+        return [p for p in pools if p and not p.is_closed and p._settings == self._settings]
+
     def __getstate__(self) -> dict[str, Any]:
-        state = dict(vars(self))
-        state.update(_idle=[], locks=set(), _anchor=None, local=None)
-        del state["_store_variables"]
-        return state
+        # The environment selects the credentials, so it must tell such clients apart.
+        is_ambiguous = any(peer.environment != self.environment for peer in self._peers())
+        environment = self.environment if is_ambiguous else None
+        return {"settings": self._settings, "closed": self.is_closed, "environment": environment}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, local=threading.local(), _store_variables=_agent.store_variables())
+        self._initialize(dict(state["settings"]))
+        self.is_closed = state["closed"]
+        self.environment = state["environment"] or self.environment
+        for peer in self._peers():
+            if state["environment"] in (None, peer.environment):
+                self.environment = peer.environment
+                self._backend = peer._backend
+
+    def _inheritance(self) -> dict[str, Any]:
+        """Return the attributes that a copy in a child process takes over."""
+        return {name: value for name, value in vars(self).items() if name not in _PER_PROCESS}
 
     def clone(self) -> Pool:
         """Return a pool of the same client that outlives this one.
@@ -530,11 +512,9 @@ class Pool:
         It keeps the client open in the agent, so that the cluster does not drop the namespace as
         idle, but it holds none of this pool's buffers.
         """
-        clone = object.__new__(Pool)  # copy.copy fails while the interpreter shuts down
-        clone.__setstate__(self.__getstate__())
-        clone._store_variables = self._store_variables
+        clone = _inherit(self._inheritance())
         clone._anchor = self._anchor
-        clone._closed = False
+        clone.is_closed = False
         return clone
 
     @property
@@ -543,11 +523,24 @@ class Pool:
         return repr(self._settings)
 
     @property
+    def namespace(self) -> str:
+        return str(self._settings["namespace"])
+
+    @property
     def has_connected(self) -> bool:
         return bool(self._hello)
 
+    @property
+    def evicts(self) -> bool:
+        """Whether the client has connected to a namespace that evicts."""
+        return bool(self._hello.get("evicts"))
+
     def connect(self) -> None:
         self.run(lambda connection: None)
+
+    def try_to_connect(self) -> None:
+        """Like `connect`, but an outage raises `UnavailableError` within five seconds."""
+        self._anchor = self._connect(allow_unavailable=True)
 
     def _described(self, name: str) -> Any:
         if not self.has_connected:
@@ -649,7 +642,7 @@ class Pool:
     def release(self, connection: Connection) -> None:
         unflushed = connection.unflushed
         connection.unflushed = 0
-        if connection.ready and not self._closed and len(self._idle) < _MAX_IDLE:
+        if connection.ready and not self.is_closed and len(self._idle) < _MAX_IDLE:
             self._idle.append(connection)
         else:
             connection.close()
@@ -657,7 +650,7 @@ class Pool:
             _uploads.add(self, unflushed)
 
     def close(self) -> None:
-        self._closed = True
+        self.is_closed = True
         self.local = threading.local()
         while self.locks:
             self.locks.pop().close()
@@ -676,7 +669,7 @@ class Pool:
         while connection := self._pop():
             if connection.ready:  # false if inherited through a fork
                 return connection
-        if self._closed:
+        if self.is_closed:
             raise InvalidError("the client is closed")
         connection, anchor = self._connect(), self._anchor
         if anchor and anchor.ready and anchor.backend == connection.backend:
@@ -684,14 +677,26 @@ class Pool:
         self._anchor = connection
         return self._connect()
 
-    def _connect(self) -> Connection:
+    def greeting(self) -> dict[str, Any]:
+        """Return the arguments of a connection's first request."""
         program = os.path.basename(sys.argv[0]) if sys.argv else ""  # it is None during shutdown
-        name = f"{program or 'python'}@{socket.gethostname()}:{os.getpid()}"
-        settings = {**self._settings, "store_variables": self._store_variables}
-        hello = {"protocol": AGENT_PROTOCOL, "settings": settings, "name": name}
-        hello["owner"] = f"{self._id}/{os.getpid()}"
-        hello["backend"] = self._backend
-        connection = Connection(self.timeout_ns, self._environment)
+        return {
+            "protocol": AGENT_PROTOCOL,
+            "settings": {**self._settings, "store_variables": self._store_variables},
+            "name": f"{program or 'python'}@{socket.gethostname()}:{os.getpid()}",
+            "owner": f"{self._id}/{os.getpid()}",
+            "backend": self._backend,
+        }
+
+    def check_locks(self, connection: Connection) -> None:
+        """Refuse a new connection whose agent would not fence the writes under this one's locks."""
+        if any(not c.closed and c.backend != connection.backend for c in list(self.locks)):
+            connection.close()
+            raise LockLostError("lock lost: the kvd-agent helper process exited; release the lock")
+
+    def _connect(self, allow_unavailable: bool = False) -> Connection:
+        hello = self.greeting() | {"allow_unavailable": allow_unavailable}
+        connection = Connection(self.timeout_ns, self.environment)
         try:
             _, trailer = connection.call(Op.HELLO, args=hello)
             connection.backend = trailer["result"]["backend"]
@@ -701,10 +706,21 @@ class Pool:
         except BaseException:
             connection.close()
             raise
-        if any(not c.closed and c.backend != connection.backend for c in list(self.locks)):
-            connection.close()  # the new agent would not fence the writes under those locks
-            raise LockLostError("lock lost: the kvd-agent helper process exited; release the lock")
+        self.check_locks(connection)
         self._hello = trailer["result"]
         # With this, the client stays fenced in a new agent, after a fork and in a pickled copy.
         self._settings["timeline"] = trailer["result"]["timeline"]
         return connection
+
+
+_PER_PROCESS = "_idle", "locks", "_anchor", "local"
+_originals = weakref.WeakValueDictionary[str, Pool]()  # the pools that are not copies, by ID
+
+
+def _inherit(attributes: dict[str, Any]) -> Pool:
+    pool = object.__new__(Pool)
+    vars(pool).update(attributes, _idle=[], locks=set(), _anchor=None, local=threading.local())
+    return pool
+
+
+ForkingPickler.register(Pool, lambda pool: (_inherit, (pool._inheritance(),)))

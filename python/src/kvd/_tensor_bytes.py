@@ -45,7 +45,9 @@ def for_reading(tensor: Any) -> memoryview:
     if not tensor.is_cpu:
         raise InvalidError(f"value is on device {tensor.device}; pass value.cpu()")
     _check_dense("value", tensor)
-    return memory_of(tensor.detach().resolve_conj().resolve_neg().contiguous())
+    if tensor.is_conj() or tensor.is_neg() or not tensor.is_contiguous():
+        tensor = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    return memory_of(tensor)
 
 
 def for_writing(tensor: Any) -> memoryview:
@@ -77,11 +79,13 @@ def _check_dense(name: str, tensor: Any) -> None:
         )
     if tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
         raise InvalidError(f"{name} must be a dense tensor, not a sparse, nested or quantized one")
-    dimensions = zip(tensor.shape, tensor.stride(), strict=True)
-    last = tensor.storage_offset() + sum((length - 1) * stride for length, stride in dimensions)
+    extent = elements = tensor.numel()
+    if not tensor.is_contiguous():
+        dimensions = zip(tensor.shape, tensor.stride(), strict=True)
+        extent = 1 + sum((length - 1) * stride for length, stride in dimensions)
+    end = (tensor.storage_offset() + extent) * tensor.itemsize
     storage = tensor.untyped_storage()
-    is_allocated = storage.data_ptr() and (last + 1) * tensor.itemsize <= storage.nbytes()
-    if tensor.numel() and not is_allocated:
+    if elements and not (storage.data_ptr() and end <= storage.nbytes()):
         raise InvalidError(f"the storage of {name} has been freed, as FSDP does between uses")
 
 

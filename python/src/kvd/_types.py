@@ -190,10 +190,7 @@ class Stats:
     """One entry for each rank that shares this process's agent and has loaded samples."""
     agent_pid: int
     bypassed: int = 0
-    """Values that `Client.get_or_compute` did not store because the cluster was down or full.
-
-    The count covers this client, and its forked and pickled copies on this host.
-    """
+    """Values that `Client.get_or_compute` did not store, as the cluster was down, full or slow."""
 
 
 def encode_key(key: Key) -> bytes:

@@ -155,5 +155,8 @@ def test_unsupported_states(tmp_path):
 def test_computed_values():
     want = {"bytes": b"odd", "array": np.eye(2), "tensor": torch.arange(3).bfloat16()}
     pattern = "computed-value-{}.safetensors"
-    for path in fixtures(pattern, COMPUTED_VALUE, lambda path: path.write_bytes(encode(want))):
-        assert repr(decode(b"key", path.read_bytes(), "cpu")) == repr(want)
+    newest = want | {"text": "é", "flag": True, "count": -1, "reward": 0.5, "phase": 1j}
+    for path in fixtures(pattern, COMPUTED_VALUE, lambda path: path.write_bytes(encode(newest))):
+        value = want if path.name == pattern.format(1) else newest
+        assert repr(decode(b"key", path.read_bytes(), "cpu")) == repr(value)
+        assert encode(value) == path.read_bytes(), "older jobs read all but numbers and strings"

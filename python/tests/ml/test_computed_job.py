@@ -1,5 +1,6 @@
 """A job that caches a pretrained model's features while its cluster fails. It needs root."""
 
+import collections
 import contextlib
 import functools
 import json
@@ -52,13 +53,12 @@ class Encoder:
 
 
 class Step(NamedTuple):
-    """What one rank has seen of the cache in one step."""
+    """What one rank has seen of the cache in one call."""
 
     fault: str
     wait: float
     hits: int
     misses: int
-    bypassed: int
 
 
 def train(width, features_of, is_finished):
@@ -98,6 +98,7 @@ class Progress:
     def during(self, fault):
         """Name a fault, and after the block, wait until each rank has hits and makes steps."""
         self.fault.value = fault.encode()
+        self._await(self.steps, 2)  # by then, each rank has counted what the last fault bypassed
         yield
         for hits in self.hits:
             self._await(hits, 1)
@@ -111,11 +112,19 @@ class Progress:
         eventually(lambda: counter.value >= goal or self.is_finished.value)
 
 
-def train_with_kvd(encoder, options, progress):
+def train_with_kvd(encoder, options, progress, keys_per_call):
     os.setpgrp()  # so that each rank has its own agent, as on its own host
     steps = []
+    bypassed_by_fault = collections.Counter()
 
-    def features_of(keys):
+    def count_bypassed():
+        # This waits for the agent's queue, so doing it in each step would hide the queue's faults.
+        bypassed_by_fault[steps[-1].fault] += client.stats().bypassed - bypassed_by_fault.total()
+
+    def call(keys):
+        fault = progress.fault.value.decode()
+        if steps and steps[-1].fault != fault:
+            count_bypassed()
         computed, compute_seconds = [], 0
 
         def compute(missing):
@@ -125,16 +134,19 @@ def train_with_kvd(encoder, options, progress):
             compute_seconds = time.monotonic() - start
             return computed
 
-        bypassed, start = client.stats().bypassed, time.monotonic()
+        start = time.monotonic()
         features = client.get_or_compute(keys, compute)
         wait = time.monotonic() - start - compute_seconds
-        bypassed = client.stats().bypassed - bypassed
         hits = len(keys) - len(computed)
-        fault = progress.fault.value.decode()
-        steps.append(Step(fault, wait, hits, len(computed), bypassed))
+        steps.append(Step(fault, wait, hits, len(computed)))
+        progress.hits[dist.get_rank()].value += hits
+        return features
+
+    def features_of(keys):
+        starts = range(0, len(keys), keys_per_call)
+        features = [each for start in starts for each in call(keys[start : start + keys_per_call])]
         if dist.get_rank() == 0:
             progress.steps.value += 1
-        progress.hits[dist.get_rank()].value += hits
         time.sleep(STEP_SECONDS)
         return features
 
@@ -144,7 +156,9 @@ def train_with_kvd(encoder, options, progress):
         return bool(decision)
 
     with kvd.Client("features", allow_unavailable=True, **options) as client:
-        return train(encoder.width, features_of, is_finished), steps
+        weights = train(encoder.width, features_of, is_finished)
+        count_bypassed()
+        return weights, steps, bypassed_by_fault
 
 
 @pytest.fixture
@@ -208,13 +222,14 @@ def summarize(steps):
     lines = []
     for fault in dict.fromkeys(step.fault for step in steps):
         _, waits, *counts = zip(*(step for step in steps if step.fault == fault), strict=True)
-        hits, misses, bypassed = map(sum, counts)
-        lines.append(f"{fault}: {max(waits)=:.2f} {hits=} {misses=} {bypassed=}")
+        hits, misses = map(sum, counts)
+        lines.append(f"{fault}: {max(waits)=:.2f} {hits=} {misses=}")
     return "\n".join(lines)
 
 
 @pytest.mark.timeout(480)
-def test_job_is_never_worse_off_than_without_a_cache(tmp_path, drive):
+@pytest.mark.parametrize("keys_per_call", [1, BATCH])
+def test_job_is_never_worse_off_than_without_a_cache(tmp_path, drive, keys_per_call):
     encoder = Encoder()
     progress = Progress()
     flags = "--transports=tcp", "--memory=1GiB", "--prefault=false"
@@ -228,22 +243,23 @@ def test_job_is_never_worse_off_than_without_a_cache(tmp_path, drive):
         with ThreadPoolExecutor(1) as thread:
             faults = thread.submit(inject_faults, nodes, drive, progress)
             try:
-                ranks = run_ranks(RANKS, train_with_kvd, encoder, options, progress)
+                ranks = run_ranks(RANKS, train_with_kvd, encoder, options, progress, keys_per_call)
             finally:
                 progress.is_finished.value = True
-        steps = [step for _, steps_of_rank in ranks for step in steps_of_rank]
-        print(summarize(steps))
+        steps = [step for _, steps_of_rank, _ in ranks for step in steps_of_rank]
+        bypassed = sum((counts for _, _, counts in ranks), collections.Counter())
+        print(summarize(steps), bypassed)
         faults.result()
         namespaces = json.loads(nodes.kvctl("namespace", "ls", "-o", "json"))
 
     (usage,) = (each["usage"] for each in namespaces if each["name"] == "features")
     print(usage)
     want = run_ranks(RANKS, train_without_kvd, encoder, progress.steps.value)
-    assert [weights for weights, _ in ranks] == want
+    assert [weights for weights, _, _ in ranks] == want
     assert max(step.wait for step in steps) <= MAX_WAIT
 
     # A key that was computed without asking the cluster is neither a hit nor a miss.
     hits, misses = sum(step.hits for step in steps), sum(step.misses for step in steps)
     reported_rate = usage["hits"] / (usage["hits"] + usage["misses"])
     assert reported_rate == pytest.approx(hits / (hits + misses), abs=0.02)
-    assert {step.fault for step in steps if step.bypassed} == {"no quorum"}
+    assert set(bypassed) == {"no quorum"}
