@@ -28,7 +28,12 @@ def test_job_follows_a_namespace_that_evicts(tmp_path):
         assert cache.get("large") == b"n" * LARGE
         cache.put("from a worker", b"new")
 
-    with new_cluster("first"):
+    def kill_cluster(keys):
+        first.close()
+        return keys
+
+    with contextlib.ExitStack() as first:
+        first.enter_context(new_cluster("first"))
         eventually(lambda: kvd.Client(endpoints=endpoints), kvd.Error).close()
         create = "namespace", "create", "features", "--evict", "--storage-quota=64MiB"
         subprocess.run([BIN / "kvctl", f"--endpoints={endpoints}", *create], check=True)
@@ -36,8 +41,11 @@ def test_job_follows_a_namespace_that_evicts(tmp_path):
         version = cache.put("small", b"old")
         cache.put("large", b"o" * LARGE)
         assert cache.get_many(["small", "large"]) == [b"old", b"o" * LARGE]
+        cache.get_or_compute(["stored"], list)
+        cache.get_or_compute(["queued"], kill_cluster)
     with new_cluster("second"), cache:
-        assert cache.get_many(["small", "large"], None) == [None, None]
+        assert cache.get_many(["small", "large", "queued"], None) == [None, None, None]
+        assert cache.stats().bypassed == 1
         assert cache.put("small", b"new") > version
         cache.put("large", b"n" * LARGE)
         with pytest.raises(kvd.ConflictError):

@@ -26,7 +26,7 @@ import (
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
-// FuzzRequests sends arbitrary bytes after a valid hello, to a replicated namespace or to a cache.
+// FuzzRequests sends arbitrary bytes after a valid greeting, to a replicated namespace or to a cache.
 // They must not cause a panic, outlast their connection or affect the next one.
 func FuzzRequests(f *testing.F) {
 	// Arbitrary bytes must not choose a file to overwrite.
@@ -37,6 +37,7 @@ func FuzzRequests(f *testing.F) {
 	endpoint := startNode(f)
 	var backends backendSet
 	hellos := map[bool][]byte{}
+	attachments := map[bool][]byte{}
 	var listed kvd.Item
 	var revision string
 	for isCache, namespace := range map[bool]string{false: "default", true: "cache"} {
@@ -47,6 +48,7 @@ func FuzzRequests(f *testing.F) {
 		args, err := json.Marshal(map[string]any{"protocol": compat.Agent.Max, "settings": s, "backend": b.id})
 		require.NoError(f, err)
 		hellos[isCache] = encodeRequest(opHello, "", string(args))
+		attachments[isCache] = encodeRequest(opAttach, "", string(args))
 		if isCache {
 			listing, err := b.client.Listing(f.Context(), []byte("d/"))
 			require.NoError(f, err)
@@ -63,6 +65,7 @@ func FuzzRequests(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, isCache bool, requests []byte) {
 		exchange(t, &backends, slices.Concat(hellos[isCache], requests))
+		exchange(t, &backends, slices.Concat(attachments[isCache], requests))
 		out := exchange(t, &backends, slices.Concat(hellos[isCache], encodeRequest(opStats, "", "")))
 		require.Contains(t, string(out), `"agent_pid"`)
 	})
@@ -98,6 +101,8 @@ func seedRequests(listed kvd.Item, revision string) [][]byte {
 			encodeRequest(opRevisions, "", ""), encodeRequest(opReopen, "", "")),
 		encodeRequest(opFill, "", `{"handle":1,"size":2}`, "d/a"),
 		encodeRequest(opCountMisses, "", "3"),
+		mapped(encodeRequest(opStore, "", "", string(binary.NativeEndian.AppendUint64(nil, 4)), "computed"),
+			encodeRequest(opLookup, "", "", "computed", "d/b"), encodeRequest(opDrain, "", "")),
 		encodeRequest(opFillRanges, "", "{}", "", "", ""),
 		encodeRequest(opWarm, "", `{"bytes_per_second":1000000}`, "d/"),
 	}
