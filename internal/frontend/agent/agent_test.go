@@ -343,3 +343,15 @@ func TestConcurrentConnectionsShareABackend(t *testing.T) {
 	running.Wait()
 	require.EqualValues(t, workers*rounds, first.mustCall(opAdd, `{"delta":0}`, "counter").Result)
 }
+
+// A running job may start this agent after its package has been replaced.
+func TestPreviousPackage(t *testing.T) {
+	a := startAgent(t)
+	s := settings{Endpoints: a.endpoint, Namespace: "default", Timeout: testutil.WaitTimeout}
+	args, err := json.Marshal(map[string]any{"protocol": protocolComputed - 1, "settings": s})
+	require.NoError(t, err)
+	p := a.dial(t)
+	p.mustCall(opHello, string(args))
+	p.mustCall(opCountMisses, "3")
+	require.NotContains(t, p.mustCall(opStats, "").Result, "bypassed")
+}

@@ -32,7 +32,8 @@ type conn struct {
 	resp     response
 	notifier outageNotifier
 
-	breaker  *breaker       // set by the first request
+	protocol uint32         // set by the first request
+	breaker  *breaker       // likewise
 	computed *computedState // nil unless that was opAttach
 
 	backend     *backend     // set by the opHello request, or see computed.go
@@ -375,9 +376,9 @@ func (c *conn) stats(context.Context) error {
 			"transport": p.Transport, "reason": p.Reason,
 		})
 	}
-	c.resp.Result = map[string]any{
+	fields := map[string]any{
 		"gets": gets, "bytes": carried, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
-		"hits": s.Hits, "misses": s.Misses, "bypassed": c.breaker.bypassed.Load(),
+		"hits": s.Hits, "misses": s.Misses,
 		"peers": peers, "agent_pid": os.Getpid(), "loaders": loaderStats(c.backend.meters.totals()),
 		"chunks": map[string]uint64{
 			"memory": s.Chunks.Resident + s.Chunks.Memory,
@@ -386,6 +387,10 @@ func (c *conn) stats(context.Context) error {
 			"origin": s.Chunks.Origin,
 		},
 	}
+	if c.protocol >= protocolComputed { // an older package counts these itself, and refuses the field
+		fields["bypassed"] = c.breaker.bypassed.Load()
+	}
+	c.resp.Result = fields
 	return nil
 }
 
@@ -395,6 +400,7 @@ func (c *conn) checkProtocol() error {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
+	c.protocol = args.Protocol
 	imported := compat.Only(args.Protocol)
 	if err := compat.CheckProtocol("the imported package", imported, "kvd-agent", compat.Agent); err != nil {
 		return fmt.Errorf("%w, or restart the program if kvd was installed while it ran", err)

@@ -296,11 +296,11 @@ def _tensor_decoder(name: str, stored: Stored) -> _Decoder:
         raise ValueError(f"this version of PyTorch lacks {name}")
     dtype = getattr(torch, name)
     cpu = torch.device("cpu")
-    shape = stored.shape
+    sizes = stored.shape or [()]  # PyTorch parses separate arguments faster than a tuple
     memory_at = (ctypes.c_char * stored.size).from_address
 
     def decode_tensor(data: memoryview, device: Any) -> Any:
-        tensor = torch.empty(shape, dtype=dtype, device=cpu)
+        tensor = torch.empty(*sizes, dtype=dtype, device=cpu)
         if data:
             memory_at(tensor.data_ptr()).raw = data
         return tensor if device == "cpu" else tensor.to(device)
