@@ -28,9 +28,12 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	if !ok || proto.Size(m) <= minCodecBytes {
 		return c.CodecV2.Marshal(v)
 	}
+	encoded, err := marshalSized(m)
+	if len(encoded) == 1 { // an aliased field would follow a buffer with its tag
+		return encoded, err
+	}
 	// Copy the encoded message, because gRPC may still be sending after the caller has reused its
 	// buffers.
-	encoded, err := Marshal(m)
 	return mem.BufferSlice{mem.SliceBuffer(join(encoded))}, err
 }
 

@@ -11,8 +11,18 @@ import (
 
 // Marshal encodes m as a sequence of buffers. They alias m's large bytes fields, which must not be
 // modified while the buffers are in use.
-func Marshal(m proto.Message) (out mem.BufferSlice, err error) {
-	if proto.Size(m) >= minBytes {
+func Marshal(m proto.Message) (mem.BufferSlice, error) {
+	proto.Size(m)
+	return marshalSized(m)
+}
+
+// sized reuses the sizes that proto.Size has stored in a message and in all messages inside it. For a
+// message with thousands of small elements, computing them takes about as long as encoding.
+var sized = proto.MarshalOptions{UseCachedSize: true}
+
+// marshalSized is like Marshal for a message that has not changed since a call to proto.Size.
+func marshalSized(m proto.Message) (out mem.BufferSlice, err error) {
+	if sized.Size(m) >= minBytes {
 		rest := m.ProtoReflect().New()
 		rest.SetUnknown(m.ProtoReflect().GetUnknown())
 		for fd, v := range m.ProtoReflect().Range {
@@ -24,7 +34,7 @@ func Marshal(m proto.Message) (out mem.BufferSlice, err error) {
 		}
 		m = rest.Interface()
 	}
-	b, err := proto.Marshal(m)
+	b, err := sized.Marshal(m)
 	if len(b) > 0 {
 		out = append(out, mem.SliceBuffer(b))
 	}
@@ -36,7 +46,7 @@ func isLarge(fd protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 	if fd.Kind() == protoreflect.BytesKind {
 		return len(v.Bytes()) >= minBytes
 	}
-	return slices.ContainsFunc(messages(fd, v), func(m proto.Message) bool { return proto.Size(m) >= minBytes })
+	return slices.ContainsFunc(messages(fd, v), func(m proto.Message) bool { return sized.Size(m) >= minBytes })
 }
 
 func messages(fd protoreflect.FieldDescriptor, v protoreflect.Value) []proto.Message {
@@ -55,7 +65,7 @@ func appendValue(out mem.BufferSlice, fd protoreflect.FieldDescriptor, v protore
 		return AppendField(out, fd.Number(), mem.BufferSlice{mem.SliceBuffer(v.Bytes())}), nil
 	}
 	for _, m := range messages(fd, v) {
-		encoded, err := Marshal(m)
+		encoded, err := marshalSized(m)
 		if err != nil {
 			return nil, err
 		}
@@ -73,5 +83,5 @@ func AppendField(out mem.BufferSlice, number protowire.Number, value mem.BufferS
 // AppendMessage appends a copy of m to b as the given field.
 func AppendMessage(b []byte, number protowire.Number, m proto.Message) ([]byte, error) {
 	b = protowire.AppendVarint(protowire.AppendTag(b, number, protowire.BytesType), uint64(proto.Size(m)))
-	return proto.MarshalOptions{UseCachedSize: true}.MarshalAppend(b, m)
+	return sized.MarshalAppend(b, m)
 }
