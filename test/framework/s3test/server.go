@@ -5,9 +5,9 @@
 //
 // A Server serves GetObject, HeadObject, GetObjectTagging, HeadBucket and ListObjects (both versions)
 // with path-style addressing, and does not verify signatures. A Memory also accepts conditional
-// writes and deletes, copies and uploads, and can keep versions. Objects in the storage class GLACIER
-// cannot be read. Faults and counts belong to a [Server], and several servers can share a [Bucket]. To
-// break the origin for one node only, give each node its own server.
+// writes and deletes, bulk deletes, copies and uploads, and can keep versions. Objects in the storage
+// class GLACIER cannot be read. Faults and counts belong to a [Server], and several servers can share a
+// [Bucket]. To break the origin for one node only, give each node its own server.
 //
 // Programs in other languages run test/framework/tools/s3test, and control it over HTTP: PUT /-/faults
 // takes [Faults] as JSON, and GET /-/counts returns [Counts].
@@ -115,7 +115,7 @@ func (s *Server) counter(r *http.Request, key string) *int64 {
 		return &s.counts.Gets
 	case r.Method == http.MethodDelete && inUpload:
 		return &s.counts.Aborts
-	case r.Method == http.MethodDelete:
+	case r.Method == http.MethodDelete, r.URL.Query().Has("delete"):
 		return &s.counts.Deletes
 	case r.Header.Get("X-Amz-Copy-Source") != "":
 		return &s.counts.Copies

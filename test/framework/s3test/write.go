@@ -18,6 +18,9 @@ import (
 // minPartSize is the least that S3 accepts for a part that is not the last.
 const minPartSize = 5 << 20
 
+// maxDeletedObjects is the most objects that S3 deletes in one request.
+const maxDeletedObjects = 1000
+
 const checksumHeader = "X-Amz-Checksum-Crc32"
 
 // An upload is a multipart upload that has not ended.
@@ -84,7 +87,7 @@ func (s *Server) serveWrite(w http.ResponseWriter, req writeRequest, faults *inj
 		req.header.Del("If-None-Match")
 		req.header.Del("X-Amz-Copy-Source-If-Match")
 	}
-	creates := req.method != http.MethodDelete && !req.query.Has("uploadId")
+	creates := req.method != http.MethodDelete && !req.query.Has("uploadId") && !req.query.Has("delete")
 	unencrypted := faults.Encryption != "" && req.header.Get("X-Amz-Server-Side-Encryption") != faults.Encryption
 	switch {
 	case faults.RejectConditions && req.isConditional():
@@ -145,6 +148,8 @@ func (m *Memory) apply(r writeRequest) reply {
 	m.changing.Lock()
 	defer m.changing.Unlock()
 	switch {
+	case r.key == "" && r.query.Has("delete"):
+		return m.deleteObjects(r)
 	case r.key == "":
 		return notImplemented
 	case r.query.Has("uploadId"):
@@ -175,6 +180,21 @@ func (m *Memory) apply(r writeRequest) reply {
 	obj.Header = r.attributes()
 	m.store(obj)
 	return reply{status: http.StatusOK, etag: obj.ETag}
+}
+
+// deleteObjects answers DeleteObjects. Like MinIO, it ignores the conditions on the objects.
+func (m *Memory) deleteObjects(r writeRequest) reply {
+	type object struct{ Key string }
+	var request struct{ Object []object }
+	if xml.Unmarshal(r.body, &request) != nil || len(request.Object) > maxDeletedObjects {
+		return reply{status: http.StatusBadRequest, code: "MalformedXML"}
+	}
+	for _, o := range request.Object {
+		m.remove(o.Key)
+	}
+	type DeleteResult struct{ Deleted []object }
+	body, _ := xml.Marshal(DeleteResult{request.Object}) // strings can always be encoded
+	return reply{status: http.StatusOK, body: string(body)}
 }
 
 func (m *Memory) createUpload(key string, header http.Header) (id string) {
