@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/bench/internal/calls"
 	"github.com/kvd-io/kvd/bench/internal/checkpoint"
 	"github.com/kvd-io/kvd/bench/internal/epoch"
 	"github.com/kvd-io/kvd/bench/internal/harness"
@@ -34,7 +35,7 @@ func main() {
 	}
 	cmd.CompletionOptions.DisableDefaultCmd = true
 	cmd.AddCommand(hosts.Command(), epoch.Command(), checkpoint.Command(), mount.Command(), s3.Command(),
-		store.Command(), scale.Command())
+		store.Command(), calls.Command(), scale.Command())
 	if err := cmd.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
 		os.Exit(1)

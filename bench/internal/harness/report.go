@@ -38,6 +38,8 @@ type Report struct {
 	LoadBefore string            `json:"load_average_before"` // over 1, 5 and 15 minutes
 	Settings   map[string]string `json:"settings"`
 	Results    []*Result         `json:"results"`
+
+	ranked bool // see Run.PrintWorstFirst
 }
 
 func newReport(dataDir string) *Report {
@@ -55,6 +57,23 @@ func (r *Report) write(w io.Writer, jsonFile string) error {
 	r.Seconds = time.Since(r.Time).Seconds()
 	t := table.NewWriter()
 	t.SetStyle(table.StyleLight)
+	if r.ranked {
+		r.appendRanking(t)
+	} else {
+		r.appendResults(t)
+	}
+	fmt.Fprintf(w, "%s\nTook %.0f s at commit %s on %s\n", t.Render(), r.Seconds, r.Commit, r.Machine)
+	if jsonFile == "" {
+		return nil
+	}
+	encoded, err := json.MarshalIndent(r, "", "  ")
+	if err != nil {
+		return fmt.Errorf("encode the results: %w", err)
+	}
+	return os.WriteFile(jsonFile, append(encoded, '\n'), 0o644)
+}
+
+func (r *Report) appendResults(t table.Writer) {
 	t.AppendHeader(table.Row{"task", "system", "median", "unit", "range of rounds", "floor"})
 	for _, result := range r.Results {
 		spread := ""
@@ -67,15 +86,6 @@ func (r *Report) write(w io.Writer, jsonFile string) error {
 		}
 		t.AppendRow(table.Row{result.Task, result.System, formatValue(Median(result.Rounds)), result.Unit, spread, floor})
 	}
-	fmt.Fprintf(w, "%s\nTook %.0f s at commit %s on %s\n", t.Render(), r.Seconds, r.Commit, r.Machine)
-	if jsonFile == "" {
-		return nil
-	}
-	encoded, err := json.MarshalIndent(r, "", "  ")
-	if err != nil {
-		return fmt.Errorf("encode the results: %w", err)
-	}
-	return os.WriteFile(jsonFile, append(encoded, '\n'), 0o644)
 }
 
 func formatValue(v float64) string {

@@ -3,13 +3,11 @@ package mount
 import (
 	"context"
 	"errors"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 
 	"github.com/prometheus/procfs"
-	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/test/framework/daemon"
@@ -24,21 +22,8 @@ type fileSystem struct {
 
 // mount runs a command that serves a file system on dir, until the run ends.
 func mount(ctx context.Context, r *harness.Run, dir string, command ...string) (fileSystem, error) {
-	if err := os.Mkdir(dir, 0o700); err != nil {
-		return fileSystem{}, err
-	}
-	name := filepath.Base(dir)
-	p, err := r.Start(name, command[0], command[1:]...)
+	p, err := r.Mount(ctx, dir, command...)
 	if err != nil {
-		return fileSystem{}, err
-	}
-	r.Cleanup(func() {
-		if unix.Unmount(dir, unix.MNT_DETACH) != nil {
-			_ = exec.Command("fusermount3", "-u", "-z", dir).Run()
-		}
-	})
-	mounted := func(context.Context) error { return harness.CheckMounted(dir) }
-	if err := daemon.WaitReady(ctx, name, []*daemon.Process{p}, mounted); err != nil {
 		return fileSystem{}, err
 	}
 	// kvd and JuiceFS serve a mount in a child of the command.

@@ -21,6 +21,8 @@ const (
 	batchCallers   = 4
 	// For every deletedShare keys that are deleted as a prefix, one more is deleted in a batch.
 	deletedShare = 5
+
+	scanTask = "Scan a prefix"
 )
 
 // A bulkConn can write, delete and read many keys in one call.
@@ -81,12 +83,17 @@ type batchStep struct {
 	run  func() error
 }
 
+// sorted returns the keys with the prefix in the order of a scan.
+func (r *batchRound) sorted() []key {
+	return slices.SortedFunc(slices.Values(r.prefixed), func(a, b key) int { return cmp.Compare(a.text, b.text) })
+}
+
 func (r *batchRound) steps(ctx context.Context) []batchStep {
 	all := slices.Concat(r.prefixed, r.listed)
-	sorted := slices.SortedFunc(slices.Values(r.prefixed), func(a, b key) int { return cmp.Compare(a.text, b.text) })
+	sorted := r.sorted()
 	return []batchStep{
 		{"Put batches of 128 keys of 256 bytes, 4 callers", len(all), func() error { return r.put(ctx, all) }},
-		{"Scan a prefix", len(sorted), func() error { return r.scan(ctx, sorted) }},
+		{scanTask, len(sorted), func() error { return r.scan(ctx, sorted) }},
 		{"Delete batches of 128 keys, 4 callers", len(r.listed), func() error { return r.deleteListed(ctx) }},
 		{"Delete a prefix", len(r.prefixed), func() error { return r.deletePrefix(ctx) }},
 	}
@@ -127,34 +134,73 @@ func (r *batchRound) deletePrefix(ctx context.Context) error {
 	return err
 }
 
-// batch compares kvd's calls for many keys with etcd's transactions and ranges.
-func (b *benchmark) batch(ctx context.Context, r *harness.Run) error {
+// bulkSystems are the systems that have a bulkConn.
+var bulkSystems = []string{harness.KVD, etcd}
+
+// startBulkSystems returns a client of each system, and the IDs of all servers' processes.
+func startBulkSystems(ctx context.Context, r *harness.Run) (conns map[string]bulkConn, pids []int, err error) {
 	if err := r.RequireDisk(); err != nil {
-		return err
+		return nil, nil, err
 	}
-	names := []string{harness.KVD, etcd}
-	conns := map[string]bulkConn{}
-	var pids []int
-	for _, name := range names {
+	conns = map[string]bulkConn{}
+	for _, name := range bulkSystems {
 		servers, err := systems[name].start(ctx, r)
 		if err != nil {
-			return fmt.Errorf("%s: %w", name, err)
+			return nil, nil, fmt.Errorf("%s: %w", name, err)
 		}
 		pids = append(pids, servers.PIDs...)
 		dialed, err := systems[name].dial(ctx, workload{Addresses: servers.Addresses})
 		if err != nil {
-			return fmt.Errorf("%s: %w", name, err)
+			return nil, nil, fmt.Errorf("%s: %w", name, err)
 		}
 		conn := dialed.(bulkConn)
 		r.Cleanup(func() { _ = conn.Close() })
 		conns[name] = conn
 	}
+	return conns, pids, nil
+}
 
+// CompareScans measures only the scan of the scenario "batch", whose deletes take etcd far longer.
+func CompareScans(ctx context.Context, r *harness.Run, keys, rounds int) error {
+	conns, pids, err := startBulkSystems(ctx, r)
+	if err != nil {
+		return err
+	}
+	scans := map[string]func() error{}
+	for _, name := range bulkSystems {
+		round := newBatchRound(conns[name], 1, keys)
+		if err := round.put(ctx, round.prefixed); err != nil {
+			return fmt.Errorf("%s: %w", name, err)
+		}
+		sorted := round.sorted()
+		scans[name] = func() error { return round.scan(ctx, sorted) }
+	}
+	rates, err := harness.Alternate(rounds, bulkSystems, func(name string) (float64, error) {
+		harness.Settle(ctx, pids)
+		start := time.Now()
+		err := scans[name]()
+		return float64(keys) / time.Since(start).Seconds(), err
+	})
+	if err != nil {
+		return err
+	}
+	for _, name := range bulkSystems {
+		r.Add(scanTask, name, "keys/s", rates[name]...)
+	}
+	return nil
+}
+
+// batch compares kvd's calls for many keys with etcd's transactions and ranges.
+func (b *benchmark) batch(ctx context.Context, r *harness.Run) error {
+	conns, pids, err := startBulkSystems(ctx, r)
+	if err != nil {
+		return err
+	}
 	type series struct{ task, system string }
 	rates := map[series][]float64{}
 	var steps []batchStep
 	rounds := 0
-	_, err := harness.Alternate(b.rounds, names, func(name string) (float64, error) {
+	_, err = harness.Alternate(b.rounds, bulkSystems, func(name string) (float64, error) {
 		rounds++
 		round := newBatchRound(conns[name], rounds, b.prefixKeys)
 		steps = round.steps(ctx)
@@ -173,7 +219,7 @@ func (b *benchmark) batch(ctx context.Context, r *harness.Run) error {
 		return err
 	}
 	for _, step := range steps {
-		for _, name := range names {
+		for _, name := range bulkSystems {
 			r.Add(step.task, name, "keys/s", rates[series{step.task, name}]...)
 		}
 	}
