@@ -377,7 +377,8 @@ func (n *Node) openCache(disk *diskcache.Cache) *cache.Cache {
 		Traffic:    n.metrics.traffic,
 		Metrics:    n.metrics.registry,
 
-		OriginConnections: n.cfg.originConnections(n.cfg.Memory.Machine),
+		OriginConnections:    n.cfg.originConnections(n.cfg.Memory.Machine),
+		EvictableRecordBytes: n.cfg.EvictableRecordBytes,
 	})
 }
 

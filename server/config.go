@@ -197,6 +197,9 @@ type Config struct {
 	// DiskCacheLimit, if set, returns a further limit on the bytes in each directory, which may change
 	// while the node runs. It must be safe for concurrent use.
 	DiskCacheLimit func() uint64
+	// EvictableRecordBytes, if positive, limits the total size of the keys and records in the namespaces
+	// that evict. Otherwise only their quotas and the free space of DataDir do.
+	EvictableRecordBytes int64
 	// WriteDirs hold the large values of writable cache namespaces, one directory per drive. They
 	// are locked while the node runs. The default is DataDir.
 	WriteDirs []string

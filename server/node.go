@@ -313,6 +313,10 @@ func (n *Node) Flush(ctx context.Context, progress func(*kvdv1.Backlog)) (left [
 // rejects large requests. Call it when the process is about to exceed its memory limit.
 func (n *Node) ShedLoad() { n.api.ShedLoad() }
 
+// AwaitDiskCache waits until the node knows which chunks its drives hold, which can take longer than [Start]. It
+// returns an error only if ctx is done first.
+func (n *Node) AwaitDiskCache(ctx context.Context) error { return n.cache.Disk.AwaitLoaded(ctx) }
+
 // Stop transfers leadership, waits for requests in flight, closes all sessions and releases the
 // node's resources. If ctx ends, it skips the remaining waits. Later calls do nothing and return
 // nil.

@@ -193,6 +193,19 @@ func Open(cfg Config) *Cache {
 	return c
 }
 
+// AwaitLoaded waits until each drive has loaded its index, or has failed to. It returns an error only if ctx is done
+// first.
+func (c *Cache) AwaitLoaded(ctx context.Context) error {
+	for _, d := range c.drives {
+		select {
+		case <-d.opened:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
 // Close writes the queued chunks and closes the files. It abandons drives that are out of use or do
 // not finish promptly. Afterwards, reads miss and nothing is stored.
 func (c *Cache) Close() {

@@ -323,7 +323,7 @@ func openIndex(tb testing.TB, cfg Config) (bytes float64, elapsed time.Duration)
 	before := liveHeap()
 	start := time.Now()
 	c := Open(cfg)
-	<-c.drives[0].opened
+	require.NoError(tb, c.AwaitLoaded(tb.Context()))
 	elapsed = time.Since(start)
 	bytes = liveHeap() - before
 	require.Equal(tb, n, c.Stats().Entries)

@@ -206,7 +206,10 @@ func (c *conn) handle(ctx context.Context) error {
 			ctx = c.notifier.begin(ctx, &c.backend.outages)
 		}
 	}
-	err := c.selectRevision(ctx)
+	err := c.checkLocal()
+	if err == nil {
+		err = c.selectRevision(ctx)
+	}
 	if err == nil {
 		err = c.awaitQueue(ctx)
 	}

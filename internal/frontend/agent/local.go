@@ -4,6 +4,7 @@ package agent
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
@@ -27,6 +28,29 @@ func (s settings) dialLocal(
 	}
 	log.Info(localcache.Notice)
 	return c, handle, nil
+}
+
+// clusterOperations names the operations that the local cache refuses in a namespace of computed values. A program
+// that uses them expects other hosts to see the result, and has probably just been started without its endpoints.
+var clusterOperations = map[op]string{
+	opPut:    "put",
+	opCreate: "put",
+	opAppend: "append",
+	opCopy:   "copy",
+	opAdd:    "add",
+	opLock:   "lock",
+	opWait:   "wait",
+}
+
+// checkLocal returns an error if the request needs a cluster, and the connection has only the local cache.
+func (c *conn) checkLocal() error {
+	if c.backend == nil || !c.backend.settings.Local || core.IsURL(c.backend.settings.Namespace) {
+		return nil
+	}
+	if name, ok := clusterOperations[c.req.op]; ok {
+		return fmt.Errorf("%s: %w, and the local cache keeps only the values of get_or_compute", name, kvd.ErrNoCluster)
+	}
+	return nil
 }
 
 // lost reports whether the backend's node is gone for good, or its URL needs another namespace. Its connections

@@ -216,7 +216,7 @@ type Record struct {
 	Untagged bool `json:"untagged,omitempty"`
 }
 
-// A CachedURL is a URL of which a cache holds data.
+// A CachedURL is a URL of which a cache holds data, or the name of a namespace of computed values.
 type CachedURL struct {
 	URL       string `json:"url"`
 	DiskBytes uint64 `json:"disk_bytes"`

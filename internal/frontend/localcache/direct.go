@@ -28,12 +28,18 @@ type Backend interface {
 
 // Dial returns a program's client of the URL in cfg.Namespace, and the Backend to close after it. The client
 // reads through the local cache and, if cfg.Writable, writes straight to the origin.
+//
+// If cfg.Namespace is a name, it stands for a namespace of computed values on this host. The caller must then keep its
+// user from storing anything there that other hosts need, or that cannot be computed again.
 func Dial(ctx context.Context, cfg core.Config) (*core.Client, Backend, error) {
 	var backend Backend
 	var err error
-	if cfg.Writable {
+	switch {
+	case !core.IsURL(cfg.Namespace):
+		backend, err = openValues(ctx, cfg.Namespace, Options{User: cfg.ClientName})
+	case cfg.Writable:
 		backend, err = OpenDirect(cfg.Namespace, Options{User: cfg.ClientName, CheckWritable: true})
-	} else {
+	default:
 		backend, err = Open(ctx, cfg.Namespace, Options{User: cfg.ClientName})
 	}
 	if err != nil {

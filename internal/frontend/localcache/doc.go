@@ -38,6 +38,12 @@
 // can interrupt it. See [DirectBackend]. It then calls invalidate, so that the cache's running clients ask the
 // origin about that key again. Package invalidation has the protocol.
 //
+// # Computed values
+//
+// A client that names a namespace instead of a URL registers with the cache of the [ValuesService], which creates a
+// namespace that evicts. The client then uses that namespace as it would in a cluster. The cache shares the budgets of
+// memory and disk with the others, and the node's evictor keeps the values within its share.
+//
 // # Invariants
 //
 //  1. A node's directory is accessible only to its user, which is all that protects its sockets. It is checked and

@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	// Notice tells a user that a URL is served by the local cache.
+	// Notice tells a user that a URL or a namespace of computed values is served by the local cache.
 	Notice = "no cluster is configured; using the local cache"
 	// Endpoint stands for the address of a node that has only a Unix socket.
 	Endpoint = core.LocalEndpoint
@@ -55,8 +55,8 @@ type Options struct {
 	RewriteSize int64
 }
 
-// A Handle is a process's registration with a cache, which it keeps running for one URL. It is safe for
-// concurrent use.
+// A Handle is a process's registration with a cache, which it keeps running for one URL or one namespace of
+// computed values. It is safe for concurrent use.
 type Handle struct {
 	namespace     string
 	path          string // of the cache's directory
@@ -123,12 +123,25 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 	if err != nil {
 		return nil, err
 	}
+	h := &Handle{namespace: withoutQuery(rawURL), credentials: credentials}
+	if err := h.connect(ctx, store, opts); err != nil {
+		return nil, err
+	}
+	h.invalidations, err = invalidation.Open(h.dir.Entry(invalidationsName), LocationOf(rawURL))
+	if err != nil {
+		h.Close()
+		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", h.path, err, DirRemedy))
+	}
+	return h, nil
+}
+
+// connect registers a new Handle with the first cache that can serve a store.
+func (h *Handle) connect(ctx context.Context, store Store, opts Options) error {
 	root, err := Root()
 	if err != nil {
-		return nil, NewFailure(err)
+		return NewFailure(err)
 	}
-	request := Request{Protocol: compat.Protocol, Store: &store, ID: rand.Text(), User: opts.User}
-	h := &Handle{namespace: withoutQuery(rawURL), request: request, credentials: credentials}
+	h.request = Request{Protocol: compat.Protocol, Store: &store, ID: rand.Text(), User: opts.User}
 	h.lost, h.lose = context.WithCancelCause(context.Background())
 	for path := range candidates(root, store) {
 		h.path = path
@@ -138,14 +151,9 @@ func Open(ctx context.Context, rawURL string, opts Options) (*Handle, error) {
 		}
 	}
 	if err != nil {
-		return nil, NewFailure(err)
+		return NewFailure(err)
 	}
-	h.invalidations, err = invalidation.Open(h.dir.Entry(invalidationsName), LocationOf(rawURL))
-	if err != nil {
-		h.Close()
-		return nil, NewFailure(fmt.Errorf("use the local cache in %s: %w; %s", h.path, err, DirRemedy))
-	}
-	return h, nil
+	return nil
 }
 
 // candidates yields the directories of the caches that may serve a store. The first does, unless the store needs a

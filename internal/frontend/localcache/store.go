@@ -26,6 +26,8 @@ type Store struct {
 	Service string
 	// View is what the cache's process must have in common with the client.
 	View View
+	// Namespace is set only for the [ValuesService], which has no origin. It names a namespace that evicts.
+	Namespace string
 }
 
 // resolveStore returns the store that serves a URL in this process's environment, and the source of its credentials,

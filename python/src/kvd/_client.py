@@ -184,7 +184,7 @@ class Client:
             "require_tls": require_tls,
         }
         configured = endpoints is not None or any(demands.values())
-        local = is_url and not configured
+        local = (is_url or allow_unavailable) and not configured
         if endpoints is None:
             endpoints = ""
         settings = {

@@ -68,6 +68,8 @@ type Config struct {
 	Traffic *traffic.Counters
 	// OriginConnections limits the connections to all origins. Zero means no limit.
 	OriginConnections int
+	// EvictableRecordBytes limits the records of all namespaces that evict. Zero means no limit.
+	EvictableRecordBytes int64
 }
 
 // A Cache holds the components that make up a node's cache. They are created in two steps, [Open]
@@ -161,7 +163,7 @@ func Open(cfg Config) *Cache {
 		Tiers:      c.ReadThrough,
 		Replicas:   cfg.Store.Replicas,
 		Shards:     cfg.Store.Shards,
-		Usage:      cfg.Store.Quotas,
+		Usage:      cfg.evictableUsage(),
 		Router:     cfg.Cluster.Router,
 		Transport:  cfg.Cluster.Peers,
 		Limiter:    cfg.Limiter,

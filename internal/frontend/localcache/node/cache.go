@@ -269,7 +269,12 @@ func (c *cache) answer(ctx context.Context, received *call) (stopping bool) {
 		received.respond(localcache.Response{Status: c.status()})
 		return received.request.Stop && c.users.idle()
 	case store.View.IsCurrent():
-		c.takeOver(ctx, received)
+		if store.Service != localcache.ValuesService {
+			c.takeOver(ctx, received)
+		} else if err := c.prepareValues(ctx, store.Namespace); err != nil {
+			received.respond(localcache.Response{Failure: localcache.NewFailure(err)})
+			return false
+		}
 		c.users.register(received)
 		c.empty = false
 		c.save(localcache.Record{Service: store.Service, View: store.View, Cached: c.record.Cached})
@@ -302,11 +307,16 @@ func (c *cache) update(ctx context.Context) {
 	record := c.record
 	record.Cached = nil
 	for _, ns := range namespaces {
-		if ns.Origin == "" {
-			continue
+		u := usage[ns.ID]
+		switch {
+		case ns.Evict:
+			// Small values are stored in their records, and not in the disk tier.
+			record.Cached = append(record.Cached, localcache.CachedURL{URL: ns.Name, DiskBytes: u.StoredBytes})
+			c.used = true
+		case ns.Origin != "":
+			record.Cached = append(record.Cached, localcache.CachedURL{URL: ns.Origin, DiskBytes: u.DiskTierBytes})
+			c.used = c.used || c.mayHaveData(ctx, ns.Name, u)
 		}
-		record.Cached = append(record.Cached, localcache.CachedURL{URL: ns.Origin, DiskBytes: usage[ns.ID].DiskTierBytes})
-		c.used = c.used || c.mayHaveData(ctx, ns.Name, usage[ns.ID])
 	}
 	hasData := c.used && len(record.Cached) > 0
 	record.Untagged = len(c.history.Tags) == 0 && c.users.idle() && !localcache.HasOtherData(c.dir.Path)

@@ -53,6 +53,7 @@ func newConfig(home *localcache.Dir, disk *diskShare, mem *memoryShare, log *slo
 	cfg.DiskCacheDirs = []string{home.Entry(chunksName)}
 	cfg.DiskCacheBytes = disk.budget
 	cfg.DiskCacheLimit = disk.limit.Load
+	cfg.EvictableRecordBytes = int64(disk.budget / recordShare)
 	cfg.ArenaLimit = mem.arenaLimit
 	cfg.Providers = []rdma.Provider{&shm.Provider{SocketPath: shmSocket}}
 	return cfg
