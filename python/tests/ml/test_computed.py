@@ -4,6 +4,7 @@ import os
 import random
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ import torch
 
 import kvd
 import kvd.torch
+import tutorial
 from cluster import SecureCluster, fake_fabric
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/using/store.md"
@@ -19,8 +21,9 @@ SECTION = GUIDE.read_text().partition("### Caching computed values")[2]
 SIZES = {"empty": 0, "in its record": 100, "one chunk": 128 << 10, "many chunks": (9 << 20) + 1}
 
 
-def guide_block(language):
-    return re.search(f"```{language}\n(.*?)```", SECTION, re.S)[1]
+def guide_block(language, containing=""):
+    blocks = re.findall(f"```{language}\n(.*?)```", SECTION, re.S)
+    return next(block for block in blocks if containing in block)
 
 
 def never(keys):
@@ -65,9 +68,14 @@ def test_two_hosts_compute_each_value_once(fabric, job, transport):
     assert sorted(computed) == sorted(keys)
 
 
-def test_guide(job, monkeypatch):
-    for name, value in job.items():
+@pytest.fixture(params=["job", "no_cluster"])
+def environment(request, monkeypatch):
+    """Set the variables of a job, with a cluster and then without one."""
+    for name, value in (request.getfixturevalue(request.param) or {}).items():
         monkeypatch.setenv(f"KVD_{name.upper()}", str(value))
+
+
+def test_guide(environment):
     files = {name: name.encode() for name in "123"}
     decoded = []
 
@@ -92,6 +100,36 @@ def test_guide(job, monkeypatch):
     run_job(encoder, ["1", "2"])
     assert decoded[3:] == [b"7"]
     run_job(torch.nn.Linear(3, 5000), ["1", "2"])
+
+
+def test_guide_dataset(no_cluster, origin, key, write):
+    write({"1": b"1", "2": b"2", "3": b"3"})
+    example = {}
+    exec(guide_block("python", "class DecodedClips"), example)
+    exec(guide_block("python", "def remove_version"), example)
+
+    def epoch(factor):
+        """Return the samples. Those that are decoded in this epoch are multiplied by `factor`."""
+        example["decode_clip"] = lambda file: torch.full([500], factor * float(file))
+        dataset = example["DecodedClips"](f"file://{origin}/{key}", cache)
+        return [int(batch[0, 0]) for batch in torch.utils.data.DataLoader(dataset, num_workers=2)]
+
+    with kvd.Client("latents", allow_unavailable=True) as cache:
+        assert epoch(factor=1) == [1, 2, 3]
+        write({"2": b"44"})
+        assert epoch(factor=-1) == [1, -44, 3]
+        example["remove_version"](cache, "decoder-v1")
+        assert epoch(factor=10) == [10, 440, 30]
+
+
+def test_readme(no_cluster):
+    (code,) = (code for *_, code in tutorial.blocks("../../README.md") if "get_or_compute" in code)
+    embeddings = np.arange(6.0).reshape(2, 3)
+    for encode in lambda texts: embeddings, never:
+        example = {"model": SimpleNamespace(encode=encode)}
+        exec(code, example)
+        example["cache"].close()
+        np.testing.assert_array_equal(example["vectors"], embeddings)
 
 
 def test_tuples_of_tensors(client, key):
