@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/clientname"
 	"github.com/kvd-io/kvd/internal/base/outage"
 	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/frontend/localcache"
@@ -45,8 +46,8 @@ type settings struct {
 	ServerName          string        `json:"server_name"`
 	RequireTLS          bool          `json:"require_tls"`
 	AllowPlaintextReads bool          `json:"allow_plaintext_reads"`
-	// StoreVariables holds Python's variables that select an object store, as NAME=VALUE and separated
-	// by NUL bytes. A map would not be comparable.
+	// StoreVariables holds Python's variables that select an object store, and KVD_JOB, as NAME=VALUE and
+	// separated by NUL bytes. A map would not be comparable.
 	StoreVariables string `json:"store_variables"`
 }
 
@@ -206,6 +207,7 @@ func dialBackend(ctx context.Context, s settings, name string) (_ *backend, err 
 		done:     make(chan struct{}),
 	}
 	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))
+	name = clientname.WithJob(name, s.getenv(clientname.JobVariable))
 	if s.Local {
 		b.client, b.node, err = s.dialLocal(ctx, name, b.log)
 	} else {

@@ -25,6 +25,7 @@ _STORE_VARIABLES = (  # see internal/base/storeenv
     "AZURE_STORAGE_CONNECTION_STRING",
     "HF_ENDPOINT",
     "HOME",
+    "KVD_JOB",  # selects no store, but must reach the agent in the same way
     "KVD_USE_CLUSTER_STORE",
     "STORAGE_EMULATOR_HOST",
 )
