@@ -59,7 +59,10 @@ class _Connection(Connection):
     ) -> tuple[memoryview, Response]:
         """Return the memory that has the values, and the response that says where."""
         slot, buffer = self.buffer(self.buffer_size)
-        self.send(Op.LOOKUP, keys, None if is_first else True, scope, slot)
+        if is_first and len(keys) == 1:
+            self.send_key(Op.LOOKUP, keys[0], scope, slot)
+        else:
+            self.send(Op.LOOKUP, keys, None if is_first else True, scope, slot)
         return memoryview(buffer.memory), self.receive()
 
     def store(self, pairs: list[_Pair], scope: Scope) -> None:

@@ -170,12 +170,16 @@ class Connection:
     def get(self, key: bytes, scope: Scope, buffer_size: int) -> tuple[bytes, Any]:
         """Return one value and the failures, without the overhead of a batch."""
         slot, buffer = self.buffer(buffer_size)
-        level, revision, timeout = scope
-        header = _ONE_KEY.pack(Op.GET, level, slot, 2, timeout, len(revision), 0, len(key))
-        self._write(header + revision + key)
+        self.send_key(Op.GET, key, scope, slot)
         body, trailer = self.receive()
         start, end = SPAN.unpack(body)
         return buffer.memory[start:end], trailer.get("failures")
+
+    def send_key(self, op: int, key: bytes, scope: Scope, slot: int) -> None:
+        """A faster `send` for one field and no arguments."""
+        level, revision, timeout = scope
+        header = _ONE_KEY.pack(op, level, slot, 2, timeout, len(revision), 0, len(key))
+        self._write(header + revision + key)
 
     def mutate(self, op: int, fields: Fields = (), args: object = None, slot: int = 0) -> Response:
         """Like `call`, for a request that must not be repeated once it has been sent."""
