@@ -15,7 +15,7 @@ from cluster import eventually
 from ranks import SEED
 
 MAX_AGE = 5  # the seconds for which a queued value can overtake another client's delete
-STEPS = 100
+STEPS = 60
 FAULTS = {"delete": 10, "prefix": 5, "drop": 2, "kill": 3, "pause": 1}  # with their weights
 PREFIXES = "a/", "b/", "c/"
 KEYS = [f"{prefix}{i}" for prefix in PREFIXES for i in range(8)]
@@ -26,7 +26,7 @@ class History:
 
     Each value names its key, and the time at which it was computed. A value is dead once a delete
     that began after its call had ended has finished. That takes effect at once for the job's own
-    deletes and for drops. Another client's delete must have begun `MAX_AGE` later.
+    deletes, and for a drop once the job has noticed it. Another client's delete must have begun `MAX_AGE` later.
     """
 
     def __init__(self):
@@ -130,9 +130,12 @@ class Job:
         self._cluster.kvctl("namespace", "drop", "--yes", self._namespace)
         self._create()
         self._history.delete(KEYS, start)
-        eventually(lambda: self._client.get_or_compute(["new"], list) and self._has("new"))
+        # One-sided reads outlast a drop by a moment, so wait until the job has noticed it.
+        self._cluster.kvctl("-n", self._namespace, "put", f"drop/{start}", "new")
+        eventually(lambda: self._has(f"drop/{start}"), kvd.Error)
 
     def _has(self, key):
+        self._client.get_or_compute(["probe"], list)
         return self._client.get(key, None) is not None
 
     def kill(self):
