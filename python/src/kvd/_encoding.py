@@ -297,7 +297,7 @@ def _tensor_decoder(name: str, stored: Stored) -> _Decoder:
     dtype = getattr(torch, name)
     cpu = torch.device("cpu")
     sizes = stored.shape or [()]  # PyTorch parses separate arguments faster than a tuple
-    memory_at = (ctypes.c_char * stored.size).from_address
+    memory_at: Any = (ctypes.c_char * stored.size).from_address
 
     def decode_tensor(data: memoryview, device: Any) -> Any:
         tensor = torch.empty(*sizes, dtype=dtype, device=cpu)

@@ -26,7 +26,8 @@ class History:
 
     Each value names its key, and the time at which it was computed. A value is dead once a delete
     that began after its call had ended has finished. That takes effect at once for the job's own
-    deletes, and for a drop once the job has noticed it. Another client's delete must have begun `MAX_AGE` later.
+    deletes, and for a drop once the job has noticed it. Another client's delete must have begun
+    `MAX_AGE` later.
     """
 
     def __init__(self):
