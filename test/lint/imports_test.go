@@ -89,7 +89,7 @@ var allowed = map[string][]string{
 	"internal/sdk/clienttest":     {"api/...", "internal/sdk/...", "test/...", "rdma", "storage/...", "origin/..."},
 
 	// Front ends and diagnostics do not import each other.
-	"internal/frontend/agent": {core, "internal/frontend/localcache",
+	"internal/frontend/agent": {core, "internal/frontend/agent/putqueue", "internal/frontend/localcache",
 		"internal/frontend/revisionfile", "rdma"}, // for the memory that it shares with Python and a device
 	"internal/frontend/localcache": {core, "storage/layout", "origin/..."},
 	"internal/frontend/localcache/node": {"internal/frontend/localcache", core, admin, "raft", "rdma/...",
@@ -118,7 +118,7 @@ var allowed = map[string][]string{
 	"test/framework/tools/fakeverbs": {"test/framework/fakeverbs"},
 
 	"cmd": {"..."},
-	"bench": {"bench/...", "client", core, admin, "internal/ops/devcluster",
+	"bench": {"bench/...", "client", "client/local", core, admin, "internal/ops/devcluster",
 		"test/framework/daemon", "test/framework/netns", "test/framework/s3test", "storage/piece"},
 	"jepsen/sim": {"..."},
 	"demo":       {"client", admin, values, "internal/ops/devcluster", "test/framework/s3test"},
