@@ -31,7 +31,8 @@ def test_example_resumes_with_its_revision(tmp_path, monkeypatch, framework, sch
             Image.new("RGB", (28, 28)).save(images / name / "0.jpg")
         with dev_cluster("--insecure", f"--store=file://{tmp_path}") as cluster:
             run_ranks(2, main, f"file://{images}", f"{scheme}{run}")
-            cluster.kvctl("flush", f"file://{run}")
+            if scheme:  # a plain path is not written through the cluster, so its flush would fail
+                cluster.kvctl("flush", f"file://{run}")
             assert ImageFolder(f"file://{images}", revision=run / "data.rev").classes == ["b", "c"]
         assert (run / checkpoint).exists()
 
