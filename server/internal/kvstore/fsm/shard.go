@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"sync"
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -67,6 +68,10 @@ type Shard struct {
 	losses     lossCache
 	obsolete   obsoleteValues
 
+	// loadMu keeps FreeNamespace from dropping a hash index that Load is replacing. The lock order is
+	// applyMu, loadMu.
+	loadMu sync.Mutex
+
 	// lastWrite is indexed by key hash. Each element holds the log index of the latest write to any
 	// key that hashes to it, which lets Readmit detect a stale value without reading the engine.
 	// Guarded by applyMu.
@@ -109,11 +114,16 @@ func (s *Shard) FreeMemory() {
 // FreeNamespace releases the arena memory of a dropped namespace and keeps it from using more. Once the
 // shard stores nothing of the namespace, it forgets it.
 func (s *Shard) FreeNamespace(namespace uint32) {
-	s.applyMu.Lock()
-	defer s.applyMu.Unlock()
+	// Freeing millions of values takes a while. The writes to other namespaces must go on meanwhile,
+	// so applyMu is not held.
+	s.loadMu.Lock()
 	if sp := s.Space(namespace); sp != nil {
 		sp.Drop()
 	}
+	s.loadMu.Unlock()
+
+	s.applyMu.Lock()
+	defer s.applyMu.Unlock()
 	if s.Usage(namespace) == (Usage{}) {
 		next := maps.Clone(s.Spaces())
 		delete(next, namespace)
@@ -145,6 +155,8 @@ func (s *Shard) openSpace(namespace uint32) *arena.Shard {
 
 // Load implements Applier. It replaces the shard's values in memory with those on disk.
 func (s *Shard) Load(meta engine.Meta) (err error) {
+	s.loadMu.Lock()
+	defer s.loadMu.Unlock()
 	for i := range s.lastWrite {
 		s.lastWrite[i] = meta.Applied
 	}

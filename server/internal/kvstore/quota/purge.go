@@ -1,47 +1,63 @@
 package quota
 
 import (
+	"cmp"
 	"context"
-	"sync/atomic"
+	"slices"
 
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/storage/engine"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const (
-	// roundKeys and roundBytes limit the number and total size of the keys that one round of
-	// a purge deletes across all shards.
-	roundKeys  = 1 << 15
-	roundBytes = 8 << 20
-	// pageBytes limits the total size of the keys listed from one shard, and therefore the size of
-	// the log entry that deletes them.
-	pageBytes = 256 << 10
+	// pageKeys and pageBytes limit the number and total size of the keys that one log entry deletes. A shard
+	// applies its entries in order, so the writes to other namespaces wait for a whole page. A page is therefore
+	// smaller than a page of a prefix delete.
+	pageKeys  = layout.MaxBatchWrites / 4
+	pageBytes = 64 << 10
 	// removeConcurrency is the number of shards that commit deletions at the same time.
 	removeConcurrency = 32
 )
 
+// A purgeID names the keys of one dropped namespace in one shard.
+type purgeID struct{ namespace, shard uint32 }
+
+// A purgeCursor is the position of a pass over the keys of a purgeID. Each page begins where the previous one
+// has ended, because a scan from the first key would step over all deleted keys that are not yet compacted.
+type purgeCursor struct {
+	replica *replica.Replica
+	after   []byte // the last key that the pass has deleted, or nil before and after the pass
+}
+
 // purge frees the memory of dropped namespaces and deletes their keys. That includes keys stored
-// after the drop by writes that were already in flight.
+// after the drop by writes that were already in flight, which a further pass finds.
 func (m *Manager) purge(ctx context.Context) (err error) {
-	pending := map[uint32][]*replica.Replica{}
+	pending := map[uint32][]*purgeCursor{}
+	cursors := map[purgeID]*purgeCursor{}
 	for _, r := range m.cfg.Replicas.All() {
-		for id := range r.Spaces() {
-			if !m.cfg.Namespaces.Dropped(id) {
+		for namespace := range r.Spaces() {
+			if !m.cfg.Namespaces.Dropped(namespace) {
 				continue
 			}
-			r.FreeNamespace(id)
-			if u := r.Usage(id); r.ServedTerm() != 0 && u.Keys+u.Chunks > 0 {
-				pending[id] = append(pending[id], r)
+			r.FreeNamespace(namespace)
+			if u := r.Usage(namespace); r.ServedTerm() != 0 && u.Keys+u.Chunks > 0 {
+				id := purgeID{namespace, r.Number}
+				c := cmp.Or(m.cursors[id], &purgeCursor{})
+				c.replica = r
+				cursors[id] = c
+				pending[namespace] = append(pending[namespace], c)
 			}
 		}
 	}
+	m.cursors = cursors
 	start := m.cfg.Clock.Now()
-	for id, replicas := range pending {
-		for more := true; more && err == nil && m.cfg.Clock.Now().Sub(start) < Interval; {
-			more, err = m.removePages(ctx, replicas, id)
+	for namespace, unfinished := range pending {
+		for len(unfinished) > 0 && err == nil && m.cfg.Clock.Now().Sub(start) < Interval {
+			unfinished, err = m.removePages(ctx, namespace, unfinished)
 		}
 	}
 	return err
@@ -57,29 +73,40 @@ func (m *Manager) Purging(r *replica.Replica) bool {
 	return false
 }
 
-// removePages deletes the first page of each replica's keys, and reports whether there were any.
-func (m *Manager) removePages(ctx context.Context, replicas []*replica.Replica, namespace uint32) (bool, error) {
-	var found atomic.Bool
+// removePages deletes one page at each cursor, and returns the cursors that have more.
+func (m *Manager) removePages(ctx context.Context, namespace uint32, cursors []*purgeCursor) ([]*purgeCursor, error) {
 	var g errgroup.Group
 	g.SetLimit(removeConcurrency)
-	for _, r := range replicas {
-		g.Go(func() error {
-			items, _, err := r.Store.List(namespace, engine.ListOptions{
-				KeysOnly: true,
-				Limit:    roundKeys / len(replicas),
-				MaxBytes: min(roundBytes/len(replicas), pageBytes),
-			})
-			if err != nil || len(items) == 0 {
-				return err
-			}
-			found.Store(true)
-			op := &kvdv1.ExpireOp{Evict: true}
-			for _, it := range items {
-				op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{NamespaceId: namespace, Key: it.Key, Version: it.Value.Version})
-			}
-			return m.cfg.Remover.Remove(ctx, r, op)
-		})
+	for _, c := range cursors {
+		g.Go(func() error { return m.removePage(ctx, namespace, c) })
 	}
 	err := g.Wait()
-	return found.Load(), err
+	return slices.DeleteFunc(cursors, func(c *purgeCursor) bool { return c.after == nil }), err
+}
+
+// removePage deletes the page at a cursor, and advances the cursor unless it fails.
+func (m *Manager) removePage(ctx context.Context, namespace uint32, c *purgeCursor) error {
+	items, more, err := c.replica.Store.List(namespace, engine.ListOptions{
+		StartAfter: c.after,
+		KeysOnly:   true,
+		Limit:      pageKeys,
+		MaxBytes:   pageBytes,
+	})
+	if err != nil {
+		return err
+	}
+	op := &kvdv1.ExpireOp{Evict: true}
+	for _, it := range items {
+		op.Keys = append(op.Keys, &kvdv1.ExpireOp_Key{NamespaceId: namespace, Key: it.Key, Version: it.Value.Version})
+	}
+	if len(items) > 0 {
+		if err := m.cfg.Remover.Remove(ctx, c.replica, op); err != nil {
+			return err
+		}
+	}
+	c.after = nil
+	if more {
+		c.after = items[len(items)-1].Key
+	}
+	return nil
 }

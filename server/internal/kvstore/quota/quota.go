@@ -87,6 +87,7 @@ type Manager struct {
 	cfg        Config
 	view       atomic.Pointer[view]
 	aggregator aggregator
+	cursors    map[purgeID]*purgeCursor // used only by Reconcile
 }
 
 // view holds what is needed to compute cluster-wide usage: the local replicas, and the usage of all
