@@ -20,6 +20,7 @@ type Batch struct {
 	err  error // error from NewBatch, returned by later calls
 
 	*batchMemory // nil unless the batch holds the group's write lock
+	reader       batchReader
 
 	changed bool
 	done    bool
@@ -84,6 +85,7 @@ func (g *Group) NewBatch() *Batch {
 		g.state.writeMu.Unlock()
 		return b
 	}
+	b.reader = batchReader{g: g, keys: b.meta.Keys}
 	b.batchMemory = batchMemories.Get().(*batchMemory)
 	return b
 }
@@ -127,7 +129,7 @@ func (b *Batch) Get(namespace uint32, key []byte) (Value, bool, error) {
 	}
 	// This read needs no vlog.Hold. The batch has the group's write lock, so the value cannot be
 	// replaced and its segment cannot be deleted.
-	s, found, err := b.g.getValue(raw, true)
+	s, found, err := b.g.e.readValue(&b.reader, raw, true)
 	if err != nil {
 		return Value{}, false, err
 	}
@@ -177,7 +179,7 @@ func (b *Batch) lookup(raw []byte) (knownValue, error) {
 	if k, ok := b.known.get(raw); ok {
 		return k, nil
 	}
-	s, found, err := b.g.getValue(raw, false)
+	s, found, err := b.g.e.readValue(&b.reader, raw, false)
 	k := knownValue{exists: found, value: s}
 	if err == nil {
 		b.known.set(raw, k)
@@ -483,6 +485,7 @@ func (b *Batch) syncAppends() error {
 // Discard drops an uncommitted batch.
 func (b *Batch) Discard() {
 	b.done = true
+	b.reader.close()
 	if m := b.batchMemory; m != nil {
 		b.batchMemory = nil
 		if len(m.known.pairs) <= maxPooledKeys {

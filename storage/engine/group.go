@@ -189,8 +189,12 @@ func (g *Group) get(raw []byte) ([]byte, io.Closer, error) {
 // getValue returns the value stored under an encoded key. The result's Data holds a copy of the
 // data if withData is set, and nil otherwise.
 func (g *Group) getValue(raw []byte, withData bool) (s storedValue, ok bool, err error) {
-	e := g.e
-	b, closer, err := g.get(raw)
+	return g.e.readValue(g, raw, withData)
+}
+
+// readValue implements Group.getValue with any reader.
+func (e *Engine) readValue(r keyReader, raw []byte, withData bool) (s storedValue, ok bool, err error) {
+	b, closer, err := r.get(raw)
 	if errors.Is(err, pebble.ErrNotFound) {
 		return storedValue{}, false, nil
 	}

@@ -18,6 +18,8 @@ const (
 	logMemTableBytes   = 16 << 20
 	logCacheBytes      = 8 << 20
 	stateMemTableBytes = 64 << 20
+	// baseLevelBytes is the size of the state store's first level below level 0.
+	baseLevelBytes = 64 << 20
 	// Pebble charges memtables to the block cache: one active, one flushing and one kept for reuse.
 	// The cache is enlarged by that much, or it would hold no blocks at all.
 	reservedMemTables  = 3
@@ -71,10 +73,10 @@ func stateOptions(e *Engine, fs vfs.FS) *pebble.Options {
 	// A larger memtable flushes less often but leaves more Raft log to retain and replay.
 	o.MemTableSize = e.cfg.MemTableBytes
 	o.MemTableStopWritesThreshold = 4
-	o.L0CompactionThreshold = 4
+	o.L0CompactionThreshold = 2 * level0Depth(o.MemTableSize) // Pebble compacts at half of the threshold
 	o.L0CompactionFileThreshold = 500
 	o.L0StopWritesThreshold = 1000
-	o.LBaseMaxBytes = 64 << 20
+	o.LBaseMaxBytes = baseLevelBytes
 	o.CacheSize = e.cfg.CacheBytes + reservedMemTables*int64(o.MemTableSize)
 	// A Bloom filter with ten bits per key lets 99% of lookups for absent keys skip the block read.
 	for i := range o.Levels {
@@ -87,6 +89,18 @@ func stateOptions(e *Engine, fs vfs.FS) *pebble.Options {
 	o.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	o.EnsureDefaults()
 	return o
+}
+
+// level0Depth returns how many flushes of the state store are compacted together.
+//
+// Every flush has keys from all over the base level, so each compaction of level 0 rewrites the whole
+// base level. To write each byte only a few times, level 0 must first collect about as much as the
+// base level holds. For example, compacting every second memtable of 5 MiB into a base level of
+// 64 MiB would write each byte about ten times. The depth is limited, because a lookup may have to
+// check a table of each flush.
+func level0Depth(memTableBytes uint64) int {
+	const minDepth, maxDepth = 2, 8
+	return int(min(max(baseLevelBytes/memTableBytes, minDepth), maxDepth))
 }
 
 func commonOptions(e *Engine, fs vfs.FS, store string) *pebble.Options {
