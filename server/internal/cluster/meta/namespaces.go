@@ -102,17 +102,10 @@ type Namespaces struct {
 	known atomic.Pointer[namespaceSet]
 }
 
-type namespaceSet struct {
-	byID   map[uint32]*kvdv1.NamespaceInfo
-	byName map[string]*kvdv1.NamespaceInfo
-	lastID uint32 // the highest namespace ID ever issued
-	drops  *kvdv1.NamespaceDrops
-}
-
 // NewNamespaces returns an empty set of namespaces whose memory comes from the given arena.
 func NewNamespaces(a *arena.Arena) *Namespaces {
 	n := &Namespaces{arena: a}
-	n.known.Store(&namespaceSet{})
+	n.known.Store(newNamespaceSet(0, nil))
 	return n
 }
 
@@ -135,14 +128,7 @@ func (n *Namespaces) Dropped(id uint32) bool {
 func (n *Namespaces) Count() int { return len(n.known.Load().byID) }
 
 // List returns all namespaces, sorted by ID.
-func (n *Namespaces) List() []*kvdv1.NamespaceInfo {
-	var all []*kvdv1.NamespaceInfo
-	for _, ns := range n.known.Load().byID {
-		all = append(all, ns)
-	}
-	slices.SortFunc(all, func(a, b *kvdv1.NamespaceInfo) int { return cmp.Compare(a.GetId(), b.GetId()) })
-	return all
-}
+func (n *Namespaces) List() []*kvdv1.NamespaceInfo { return slices.Clone(n.known.Load().sorted) }
 
 func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
 	for _, ns := range all {
@@ -153,18 +139,16 @@ func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
 
 // set replaces the namespaces. lastID is a lower bound on the highest ID ever issued.
 func (n *Namespaces) set(all []*kvdv1.NamespaceInfo, lastID uint32, drops *kvdv1.NamespaceDrops) {
-	next := &namespaceSet{byID: map[uint32]*kvdv1.NamespaceInfo{}, byName: map[string]*kvdv1.NamespaceInfo{}}
+	next := newNamespaceSet(lastID, drops)
 	for _, ns := range all {
-		next.byID[ns.GetId()] = ns
-		next.byName[ns.GetName()] = ns
-		if ns.GetAlias() != "" {
-			next.byName[ns.GetAlias()] = ns
-		}
-		n.arena.OpenNamespace(ns.GetId()).SetQuota(ns.GetMemoryQuotaBytes())
+		next.add(ns)
+		n.registerWithArena(ns)
 	}
-	next.lastID = max(lastID, highestID(all))
-	next.drops = drops
 	n.known.Store(next)
+}
+
+func (n *Namespaces) registerWithArena(ns *kvdv1.NamespaceInfo) {
+	n.arena.OpenNamespace(ns.GetId()).SetQuota(ns.GetMemoryQuotaBytes())
 }
 
 // NamespaceResult is the outcome of a NamespaceOp.
@@ -260,8 +244,10 @@ func (n *Namespaces) recordLoss(b *engine.Batch, loss *kvdv1.ShardLoss) error {
 }
 
 func (n *Namespaces) store(b *engine.Batch, info *kvdv1.NamespaceInfo) error {
-	known := n.known.Load()
-	n.set(append(n.without(info.GetId()), info), known.lastID, known.drops)
+	next := n.known.Load().without(info.GetId())
+	next.add(info)
+	n.registerWithArena(info)
+	n.known.Store(next)
 	return putRecord(b, auxNamespace, uint32Key(info.GetId()), info)
 }
 
@@ -279,12 +265,10 @@ func (n *Namespaces) drop(b *engine.Batch, id uint32, unrecorded bool) (Namespac
 			return r, err
 		}
 	}
-	n.set(n.without(id), lastID, drops)
+	next := n.known.Load().without(id)
+	next.drops = drops
+	n.known.Store(next)
 	return r, b.DeleteAux(auxNamespace, uint32Key(id))
-}
-
-func (n *Namespaces) without(id uint32) []*kvdv1.NamespaceInfo {
-	return slices.DeleteFunc(n.List(), func(ns *kvdv1.NamespaceInfo) bool { return ns.GetId() == id })
 }
 
 // StoredName returns the name of a namespace in the meta group's stored state, or "" if it cannot
