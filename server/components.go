@@ -307,6 +307,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Ownership:      n.api,
 		Timelines:      n.state,
 	})
+	n.cache.Evictable.SetSessions(n.access.Sessions)
 	n.checkpoint = n.openCheckpoint()
 	n.store.OpenKV(kvstore.KVConfig{
 		MaxInlineBytes: n.cfg.MaxInlineBytes,

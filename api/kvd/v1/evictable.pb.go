@@ -75,10 +75,16 @@ func (x *UncommittedValue) GetWriteId() []byte {
 }
 
 type PutChunksRequest struct {
-	state         protoimpl.MessageState    `protogen:"open.v1"`
-	NamespaceId   uint32                    `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Chunks        []*PutChunksRequest_Chunk `protobuf:"bytes,2,rep,name=chunks,proto3" json:"chunks,omitempty"`
-	Data          []byte                    `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"` // The chunks, concatenated.
+	state       protoimpl.MessageState    `protogen:"open.v1"`
+	NamespaceId uint32                    `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Chunks      []*PutChunksRequest_Chunk `protobuf:"bytes,2,rep,name=chunks,proto3" json:"chunks,omitempty"`
+	Data        []byte                    `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"` // The chunks, concatenated.
+	// If session_id is set, data is empty. The chunks are at lent_offset in the memory that this session has lent.
+	// The node must have set reads_lent in an earlier response.
+	SessionId  []byte `protobuf:"bytes,4,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
+	LentOffset uint64 `protobuf:"varint,5,opt,name=lent_offset,json=lentOffset,proto3" json:"lent_offset,omitempty"`
+	// Set only for the caller's own node: the bytes that the caller has put, on any nodes, since it last set this field.
+	WrittenBytes  uint64 `protobuf:"varint,6,opt,name=written_bytes,json=writtenBytes,proto3" json:"written_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -134,13 +140,37 @@ func (x *PutChunksRequest) GetData() []byte {
 	return nil
 }
 
+func (x *PutChunksRequest) GetSessionId() []byte {
+	if x != nil {
+		return x.SessionId
+	}
+	return nil
+}
+
+func (x *PutChunksRequest) GetLentOffset() uint64 {
+	if x != nil {
+		return x.LentOffset
+	}
+	return 0
+}
+
+func (x *PutChunksRequest) GetWrittenBytes() uint64 {
+	if x != nil {
+		return x.WrittenBytes
+	}
+	return 0
+}
+
 type PutChunksResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Nonces        []uint64               `protobuf:"fixed64,2,rep,packed,name=nonces,proto3" json:"nonces,omitempty"`                   // For each chunk, that of its layout.Receipt, or zero if it was refused.
-	Refusal       string                 `protobuf:"bytes,3,opt,name=refusal,proto3" json:"refusal,omitempty"`                          // Explains a zero of a value that the namespace could never hold.
-	NearlyFull    bool                   `protobuf:"varint,4,opt,name=nearly_full,json=nearlyFull,proto3" json:"nearly_full,omitempty"` // The client should prefer other nodes for a while, such as those that have just joined.
-	NoRoom        []uint32               `protobuf:"varint,5,rep,packed,name=no_room,json=noRoom,proto3" json:"no_room,omitempty"`      // The positions of the chunks that this node cannot keep, but another may.
+	Nonces        []uint64               `protobuf:"fixed64,2,rep,packed,name=nonces,proto3" json:"nonces,omitempty"`                      // For each chunk, that of its layout.Receipt, or zero if it was refused.
+	Refusal       string                 `protobuf:"bytes,3,opt,name=refusal,proto3" json:"refusal,omitempty"`                             // Explains a zero of a value that the namespace could never hold.
+	NearlyFull    bool                   `protobuf:"varint,4,opt,name=nearly_full,json=nearlyFull,proto3" json:"nearly_full,omitempty"`    // The client should prefer other nodes for a while, such as those that have just joined.
+	NoRoom        []uint32               `protobuf:"varint,5,rep,packed,name=no_room,json=noRoom,proto3" json:"no_room,omitempty"`         // The positions of the chunks that this node cannot keep, but another may.
+	Unread        bool                   `protobuf:"varint,6,opt,name=unread,proto3" json:"unread,omitempty"`                              // The node could not read the lent memory, and has stored nothing. Send the data instead.
+	ReadsLent     bool                   `protobuf:"varint,7,opt,name=reads_lent,json=readsLent,proto3" json:"reads_lent,omitempty"`       // The node understands session_id. An older node does not.
+	WithinShare   bool                   `protobuf:"varint,8,opt,name=within_share,json=withinShare,proto3" json:"within_share,omitempty"` // The clients on the node's host put so little that the node can own all of it.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -208,6 +238,27 @@ func (x *PutChunksResponse) GetNoRoom() []uint32 {
 		return x.NoRoom
 	}
 	return nil
+}
+
+func (x *PutChunksResponse) GetUnread() bool {
+	if x != nil {
+		return x.Unread
+	}
+	return false
+}
+
+func (x *PutChunksResponse) GetReadsLent() bool {
+	if x != nil {
+		return x.ReadsLent
+	}
+	return false
+}
+
+func (x *PutChunksResponse) GetWithinShare() bool {
+	if x != nil {
+		return x.WithinShare
+	}
+	return false
 }
 
 type RenewChunksRequest struct {
@@ -1152,16 +1203,17 @@ func (*RemoveRecordsResponse) Descriptor() ([]byte, []int) {
 }
 
 type EvictorReport struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	NodeId        uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	RefusedBytes  int64                  `protobuf:"varint,15,opt,name=refused_bytes,json=refusedBytes,proto3" json:"refused_bytes,omitempty"`   // The size of the largest value for which the node had no room since its last report.
-	CapacityBytes int64                  `protobuf:"varint,3,opt,name=capacity_bytes,json=capacityBytes,proto3" json:"capacity_bytes,omitempty"` // The namespace's share of the node's cache, or zero if that is not known yet.
-	Reads         []*KeyRead             `protobuf:"bytes,4,rep,name=reads,proto3" json:"reads,omitempty"`                                       // Since the last report.
-	LastWrite     uint64                 `protobuf:"fixed64,5,opt,name=last_write,json=lastWrite,proto3" json:"last_write,omitempty"`            // The layout.KeyTag of the last key that was written since then, or zero.
-	OverLimit     bool                   `protobuf:"varint,6,opt,name=over_limit,json=overLimit,proto3" json:"over_limit,omitempty"`             // In the node's view of the usage.
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId      uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	NodeId           uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	RefusedBytes     int64                  `protobuf:"varint,15,opt,name=refused_bytes,json=refusedBytes,proto3" json:"refused_bytes,omitempty"`               // The size of the largest value for which the node had no room since its last report.
+	CapacityBytes    int64                  `protobuf:"varint,3,opt,name=capacity_bytes,json=capacityBytes,proto3" json:"capacity_bytes,omitempty"`             // The namespace's share of the node's cache, or zero if that is not known yet.
+	Reads            []*KeyRead             `protobuf:"bytes,4,rep,name=reads,proto3" json:"reads,omitempty"`                                                   // Since the last report.
+	LastWrite        uint64                 `protobuf:"fixed64,5,opt,name=last_write,json=lastWrite,proto3" json:"last_write,omitempty"`                        // The layout.KeyTag of the last key that was written since then, or zero.
+	OverLimit        bool                   `protobuf:"varint,6,opt,name=over_limit,json=overLimit,proto3" json:"over_limit,omitempty"`                         // In the node's view of the usage.
+	HostWrittenBytes float64                `protobuf:"fixed64,7,opt,name=host_written_bytes,json=hostWrittenBytes,proto3" json:"host_written_bytes,omitempty"` // What the clients on the node's host have put lately, with older puts counting less.
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *EvictorReport) Reset() {
@@ -1243,9 +1295,17 @@ func (x *EvictorReport) GetOverLimit() bool {
 	return false
 }
 
+func (x *EvictorReport) GetHostWrittenBytes() float64 {
+	if x != nil {
+		return x.HostWrittenBytes
+	}
+	return 0
+}
+
 type EvictorResponse struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	CapacityLimitBytes int64                  `protobuf:"varint,1,opt,name=capacity_limit_bytes,json=capacityLimitBytes,proto3" json:"capacity_limit_bytes,omitempty"` // The most that the caches let the namespace hold, whatever its quota.
+	WriteShareBytes    float64                `protobuf:"fixed64,2,opt,name=write_share_bytes,json=writeShareBytes,proto3" json:"write_share_bytes,omitempty"`         // The most host_written_bytes with which the reporting node is within its share.
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1283,6 +1343,13 @@ func (*EvictorResponse) Descriptor() ([]byte, []int) {
 func (x *EvictorResponse) GetCapacityLimitBytes() int64 {
 	if x != nil {
 		return x.CapacityLimitBytes
+	}
+	return 0
+}
+
+func (x *EvictorResponse) GetWriteShareBytes() float64 {
+	if x != nil {
+		return x.WriteShareBytes
 	}
 	return 0
 }
@@ -1370,24 +1437,33 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\x16kvd/v1/evictable.proto\x12\x06kvd.v1\x1a\x13kvd/v1/access.proto\"?\n" +
 	"\x10UncommittedValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x19\n" +
-	"\bwrite_id\x18\x02 \x01(\fR\awriteId\"\xa7\x02\n" +
+	"\bwrite_id\x18\x02 \x01(\fR\awriteId\"\x8c\x03\n" +
 	"\x10PutChunksRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x126\n" +
 	"\x06chunks\x18\x02 \x03(\v2\x1e.kvd.v1.PutChunksRequest.ChunkR\x06chunks\x12\x12\n" +
-	"\x04data\x18\x03 \x01(\fR\x04data\x1a\xa3\x01\n" +
+	"\x04data\x18\x03 \x01(\fR\x04data\x12\x1d\n" +
+	"\n" +
+	"session_id\x18\x04 \x01(\fR\tsessionId\x12\x1f\n" +
+	"\vlent_offset\x18\x05 \x01(\x04R\n" +
+	"lentOffset\x12#\n" +
+	"\rwritten_bytes\x18\x06 \x01(\x04R\fwrittenBytes\x1a\xa3\x01\n" +
 	"\x05Chunk\x12.\n" +
 	"\x05value\x18\x01 \x01(\v2\x18.kvd.v1.UncommittedValueR\x05value\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x03R\x05index\x12\x12\n" +
 	"\x04size\x18\x03 \x01(\rR\x04size\x12\x1a\n" +
 	"\bchecksum\x18\x04 \x01(\x06R\bchecksum\x12$\n" +
-	"\x0emin_value_size\x18\x05 \x01(\x03R\fminValueSize\"\x98\x01\n" +
+	"\x0emin_value_size\x18\x05 \x01(\x03R\fminValueSize\"\xf2\x01\n" +
 	"\x11PutChunksResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
 	"\x06nonces\x18\x02 \x03(\x06R\x06nonces\x12\x18\n" +
 	"\arefusal\x18\x03 \x01(\tR\arefusal\x12\x1f\n" +
 	"\vnearly_full\x18\x04 \x01(\bR\n" +
 	"nearlyFull\x12\x17\n" +
-	"\ano_room\x18\x05 \x03(\rR\x06noRoom\"\x7f\n" +
+	"\ano_room\x18\x05 \x03(\rR\x06noRoom\x12\x16\n" +
+	"\x06unread\x18\x06 \x01(\bR\x06unread\x12\x1d\n" +
+	"\n" +
+	"reads_lent\x18\a \x01(\bR\treadsLent\x12!\n" +
+	"\fwithin_share\x18\b \x01(\bR\vwithinShare\"\x7f\n" +
 	"\x12RenewChunksRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x120\n" +
 	"\x06values\x18\x02 \x03(\v2\x18.kvd.v1.UncommittedValueR\x06values\x12\x14\n" +
@@ -1455,7 +1531,7 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x121\n" +
 	"\arecords\x18\x03 \x03(\v2\x17.kvd.v1.EvictableRecordR\arecords\"\x17\n" +
-	"\x15RemoveRecordsResponse\"\xfc\x01\n" +
+	"\x15RemoveRecordsResponse\"\xaa\x02\n" +
 	"\rEvictorReport\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12#\n" +
@@ -1465,9 +1541,11 @@ const file_kvd_v1_evictable_proto_rawDesc = "" +
 	"\n" +
 	"last_write\x18\x05 \x01(\x06R\tlastWrite\x12\x1d\n" +
 	"\n" +
-	"over_limit\x18\x06 \x01(\bR\toverLimit\"C\n" +
+	"over_limit\x18\x06 \x01(\bR\toverLimit\x12,\n" +
+	"\x12host_written_bytes\x18\a \x01(\x01R\x10hostWrittenBytes\"o\n" +
 	"\x0fEvictorResponse\x120\n" +
-	"\x14capacity_limit_bytes\x18\x01 \x01(\x03R\x12capacityLimitBytes2\xc0\x05\n" +
+	"\x14capacity_limit_bytes\x18\x01 \x01(\x03R\x12capacityLimitBytes\x12*\n" +
+	"\x11write_share_bytes\x18\x02 \x01(\x01R\x0fwriteShareBytes2\xc0\x05\n" +
 	"\tEvictable\x12@\n" +
 	"\tPutChunks\x12\x18.kvd.v1.PutChunksRequest\x1a\x19.kvd.v1.PutChunksResponse\x12F\n" +
 	"\vRenewChunks\x12\x1a.kvd.v1.RenewChunksRequest\x1a\x1b.kvd.v1.RenewChunksResponse\x129\n" +

@@ -74,10 +74,6 @@ type Client struct {
 	slow    slowHolders
 }
 
-// Close frees the memory that the Client shares with the nodes on its host, as soon as all
-// Writers have ended.
-func (c *Client) Close() { c.holders.close() }
-
 // A sink stores the chunks of one blob. It reports a failure by ending the Writer.
 type sink interface {
 	// newBuffer returns an empty buffer for one or more chunks from the given index on.
@@ -99,7 +95,7 @@ func NewClient(cluster *session.Cluster, window *write.Window) *Client {
 		CallTimeout: cluster.Config().CallTimeout,
 		ChunkGrace:  cluster.Namespace().ChunkGrace,
 		Window:      window,
-		holders:     &clusterHolders{cluster: cluster, loan: loan{windowBytes: cluster.Config().Machine.SaveBytes()}},
+		holders:     &clusterHolders{cluster: cluster},
 		ShardOf: func(key []byte) uint32 {
 			_, shard := cluster.Namespace().HashKey(key)
 			return shard.ID

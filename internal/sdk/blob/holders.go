@@ -43,13 +43,11 @@ type holders interface {
 	stalled(ctx context.Context, node uint64, batch *kvdv1.ChunkBatch) (stalled, held time.Duration, err error)
 	// permanent reports whether an error of write would recur on any node.
 	permanent(err error) bool
-	close()
 }
 
 // clusterHolders implements holders with a client's sessions.
 type clusterHolders struct {
 	cluster *session.Cluster
-	loan    loan
 }
 
 func (h *clusterHolders) count() int { return len(h.cluster.Members.All()) }
@@ -64,7 +62,7 @@ func (h *clusterHolders) local(ctx context.Context) (ids []uint64) {
 func (h *clusterHolders) newBuffer(ctx context.Context, size int) *buffer {
 	canBorrow := func(n *session.Node) bool { return n.Live().CanLend() }
 	if slices.ContainsFunc(h.cluster.Members.Local(ctx), canBorrow) {
-		if b := h.loan.get(size); b != nil {
+		if b := newLentBuffer(h.cluster.Loan, size); b != nil {
 			return b
 		}
 	}
@@ -99,8 +97,8 @@ func sendBatch(
 	ctx context.Context, s *session.Session, r *conn.Remote, batch *kvdv1.ChunkBatch, b *buffer, offset int,
 ) (*kvdv1.WriteChunksResponse, error) {
 	if b.loan != nil && s.CanLend() {
-		if id, err := s.Lend(ctx, b.loan.memory); err == nil {
-			req := &kvdv1.WriteLentChunksRequest{Batch: batch, SessionId: id, Offset: uint64(b.offset + offset)}
+		if id, err := b.loan.LendTo(ctx, s); err == nil {
+			req := &kvdv1.WriteLentChunksRequest{Batch: batch, SessionId: id, Offset: uint64(b.loan.Offset + offset)}
 			if resp, err := r.Holder.WriteLent(ctx, req); !resp.GetUnread() {
 				return resp, err
 			}
@@ -159,5 +157,3 @@ func (h *clusterHolders) permanent(err error) bool {
 	}
 	return conn.ReasonOf(err) != kvdv1.ErrorDetail_REASON_CORRUPT && h.cluster.Permanent(err)
 }
-
-func (h *clusterHolders) close() { h.loan.close() }

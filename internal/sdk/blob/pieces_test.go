@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/internal/sdk/write"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -37,7 +38,7 @@ type pieceCluster struct {
 	link        chan struct{} // has an element while it is occupied
 	othersUntil time.Time     // until when other writers make progress on the link
 	hungSince   time.Time     // see hangs
-	loan        loan
+	loan        session.Loan
 
 	mu     sync.Mutex
 	rng    *rand.Rand
@@ -179,11 +180,12 @@ func (c *pieceCluster) hangs(batch *kvdv1.ChunkBatch) bool {
 	return !c.hungSince.IsZero() && batch.GetCopyId() == 1
 }
 
-func (*pieceCluster) count() int                                      { return 2 * maxSlowSets }
-func (*pieceCluster) local(context.Context) []uint64                  { return nil }
-func (c *pieceCluster) newBuffer(_ context.Context, size int) *buffer { return c.loan.get(size) }
-func (*pieceCluster) permanent(error) bool                            { return false }
-func (c *pieceCluster) close()                                        { c.loan.close() }
+func (*pieceCluster) count() int                     { return 2 * maxSlowSets }
+func (*pieceCluster) local(context.Context) []uint64 { return nil }
+func (c *pieceCluster) newBuffer(_ context.Context, size int) *buffer {
+	return newLentBuffer(&c.loan, size)
+}
+func (*pieceCluster) permanent(error) bool { return false }
 
 // contents returns the bytes of the sealed pieces, which must be adjacent, and the number of other pieces.
 func (c *pieceCluster) contents() (data []byte, unsealed int) {
@@ -222,8 +224,8 @@ func withPieces(t *testing.T, seed uint64, failureRate float64, f func(*pieceClu
 		require.NoError(t, err)
 		f(c, w)
 		w.Close()
-		client.Close()
-		require.Len(t, c.loan.free, c.loan.buffers())
+		require.Zero(t, c.loan.InUse())
+		c.loan.Close()
 	})
 }
 

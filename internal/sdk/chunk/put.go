@@ -5,21 +5,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/mem"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/session"
-	"github.com/kvd-io/kvd/internal/sdk/write"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -51,7 +45,8 @@ type Put struct {
 	// Receipts has an element for each chunk.
 	Receipts []layout.Receipt
 
-	firstRefusal time.Time // when a node first had no room for the chunks
+	own          *session.Node // see Owners.ownNode
+	firstRefusal time.Time     // when a node first had no room for the chunks
 }
 
 // roomTimeout is how long a put looks and waits for room after a node has refused it. A node that refuses a put
@@ -82,47 +77,6 @@ func (p *Put) unsent() (chunks []putChunk) {
 		}
 	}
 	return chunks
-}
-
-// avoidFullFor is how long a node that is nearly full ranks below the others.
-const avoidFullFor = 10 * time.Second
-
-// Owners chooses the owners of a client's new chunks. It is safe for concurrent use.
-type Owners struct {
-	cluster *session.Cluster
-	window  *write.Window
-	fullAt  sync.Map // by node ID, the time.Time of the latest response if that has said "nearly full"
-}
-
-// NewOwners returns the Owners of a cluster's namespace. Requests to them wait for the congestion window.
-func NewOwners(cluster *session.Cluster, window *write.Window) *Owners {
-	return &Owners{cluster: cluster, window: window}
-}
-
-// score ranks a node as for any cached chunk, unless it is nearly full. Chunks never move, so after a join, hashing
-// alone would overfill the old nodes while the new ones have room.
-func (o *Owners) score(put *Put, n *session.Node) float64 {
-	const penalty = 1e-30
-	if put.givesUp() {
-		return 0
-	}
-	if previous, _ := put.Value.owners.Load(put.group()); previous == n {
-		return math.MaxFloat64
-	}
-	scope := layout.CacheScope{Seed: o.cluster.Namespace().Seed, Namespace: o.cluster.Namespace().ID}
-	score := owner.Score(n, scope.Placement(put.Value.Key, put.group()*layout.OwnerChunks))
-	if at, ok := o.fullAt.Load(n.ID); ok && time.Since(at.(time.Time)) < avoidFullFor {
-		return score * penalty
-	}
-	return score
-}
-
-func (o *Owners) noteFull(n *session.Node, nearlyFull bool) {
-	if nearlyFull {
-		o.fullAt.Store(n.ID, time.Now())
-	} else {
-		o.fullAt.Delete(n.ID)
-	}
 }
 
 // A Putter passes the chunks of some values to their owners, and keeps them from expiring until it is closed.
@@ -218,8 +172,13 @@ func (p *Putter) renew(ctx context.Context, timeout time.Duration, abort bool) {
 // If no node has room for a put, its outcome is owner.ErrNoRoom. Put waits for room only if it has stored no
 // value whole. Otherwise the caller should commit those values first, because only committed ones can be evicted.
 func (p *Putter) Put(ctx context.Context, puts []*Put) {
+	own := p.ownNode(ctx)
 	for _, put := range puts {
 		put.Receipts = make([]layout.Receipt, len(put.Chunks))
+		put.own = own
+		for _, data := range put.Chunks {
+			p.unreported.Add(uint64(len(data)))
+		}
 	}
 	for pending := slices.Clone(puts); ; {
 		_ = owner.Run(ctx, p.cluster, "put", owner.Wait, slices.Clone(pending), p.score, p.sendAll)
@@ -338,11 +297,9 @@ func (p *Putter) send(ctx context.Context, b *putBatch) error {
 		return err
 	}
 	p.track(b)
-	req, data := b.encode(p.cluster.Namespace().ID)
-	defer data.Free()
 	var resp *kvdv1.PutChunksResponse
 	err := b.node.TryBulk(ctx, func(ctx context.Context, _ *session.Node, remote *conn.Remote) (err error) {
-		resp, err = remote.BulkEvictable.PutChunks(ctx, req, grpc.ForceCodecV2(protoalias.Lend(data)))
+		resp, err = p.transfer(ctx, b, remote)
 		return conn.Idempotent(conn.FromRPC(remote.Addr, err))
 	})
 	switch {
@@ -353,7 +310,7 @@ func (p *Putter) send(ctx context.Context, b *putBatch) error {
 	case len(resp.GetNonces()) != len(b.chunks):
 		return fmt.Errorf("put: %w: node %d has sent a malformed response", kvd.ErrUnavailable, b.node.ID)
 	}
-	p.noteFull(b.node, resp.GetNearlyFull())
+	p.noteResponse(b.node, resp)
 	b.resp = resp
 	return nil
 }
@@ -372,23 +329,4 @@ func (p *Putter) trackLocked(n *session.Node, v *Value) {
 		p.values[n] = map[*Value]struct{}{}
 	}
 	p.values[n][v] = struct{}{}
-}
-
-// encode returns the batch's request, and a reference to its data. That is a copy, because gRPC may go on reading
-// it after a call has failed, when the caller's memory may no longer be mapped.
-func (b *putBatch) encode(namespace uint32) (*kvdv1.PutChunksRequest, mem.Buffer) {
-	pooled := protoalias.Buffers.Get(b.bytes)
-	req := &kvdv1.PutChunksRequest{NamespaceId: namespace, Data: (*pooled)[:0]}
-	for _, c := range b.chunks {
-		start := len(req.Data)
-		req.Data = append(req.Data, c.data()...)
-		req.Chunks = append(req.Chunks, &kvdv1.PutChunksRequest_Chunk{
-			Value:        c.Value.encode(),
-			Index:        c.Index + int64(c.i),
-			Size:         uint32(len(c.data())),
-			Checksum:     layout.ValueSum(req.Data[start:]),
-			MinValueSize: c.MinValueSize,
-		})
-	}
-	return req, mem.NewBuffer(pooled, protoalias.Buffers)
 }

@@ -86,6 +86,5 @@ func (b *clusterBackend) awaitCredentials() { b.Cluster.Renewal().Enable() }
 
 func (b *clusterBackend) close() error {
 	b.Locks.Close()
-	defer b.Blobs.Close()
 	return errors.Join(b.Cluster.Close(), b.replacement.close())
 }

@@ -63,6 +63,7 @@ type Cluster struct {
 	Members    *Members
 	Routes     *Routes
 	Transports *Transports
+	Loan       *Loan
 	connector  *connector
 
 	gets                        getLog
@@ -81,6 +82,7 @@ func newCluster(cfg Config, pool *conn.Pool) *Cluster {
 	connector.routes = routes
 	connector.drops = newDropWatcher(connector)
 	c := &Cluster{Env: env, Members: members, Routes: routes, Transports: transports, connector: connector}
+	c.Loan = &Loan{windowBytes: env.cfg.Machine.SaveBytes()}
 	c.gets.unreported = syncutil.NewSignal()
 	c.waitWarning.Interval = warningInterval
 	c.blockedWarning.Interval = warningInterval
@@ -121,5 +123,6 @@ func (c *Cluster) Close() error {
 	c.connector.pool.Close()
 	err := c.Transports.close()
 	c.tasks.Close()
+	c.Loan.Close()
 	return err
 }

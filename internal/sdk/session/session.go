@@ -87,12 +87,6 @@ func (s *Session) CanLend() bool {
 	return ok
 }
 
-// Lend lets the node read m, which must be the same in all calls, and returns the session's ID, with which
-// a request refers to it. CanLend must be true.
-func (s *Session) Lend(ctx context.Context, m *rdma.Memory) (id []byte, err error) {
-	return s.id, s.Conn.(rdma.Lender).Lend(ctx, m)
-}
-
 // LacksReplica reports whether the node is known to have no replica of the shard.
 func (s *Session) LacksReplica(shard uint32) bool {
 	info := s.replicas[shard].info.Load()

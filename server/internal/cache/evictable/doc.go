@@ -8,7 +8,8 @@
 // # A put
 //
 //  1. The client passes the chunks to the best node that takes them. [Service.PutChunks] stores them and returns
-//     the receipts. The value is now uncommitted (uncommitted.go).
+//     the receipts. The value is now uncommitted (uncommitted.go). If all hosts put, the best node is the writer's
+//     own (share.go).
 //  2. The client puts the manifest, with any condition, like a small value.
 //  3. If the namespace is now above its limit, [Service.NoteWrite] asks the namespace's evictor to
 //     remove other values (report.go, evictor.go, policy.go, duel.go). The put waits for the

@@ -75,6 +75,7 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 		return nil, ctx.Err()
 	}
 	e.owners.setCapacity(req.GetNodeId(), req.GetCapacityBytes())
+	e.owners.setWritten(req.GetNodeId(), req.GetHostWrittenBytes())
 	e.reads = req.GetReads()
 	again := req.GetOverLimit() || req.GetLastWrite() != 0 || req.GetRefusedBytes() > 0
 	for start := time.Now(); again && time.Since(start) < interval; {
@@ -87,7 +88,10 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 	if keys := e.policy.takeRequestedAgain(); keys > 0 {
 		s.cfg.Traffic.AddEvictedMisses(ns, keys)
 	}
-	return &kvdv1.EvictorResponse{CapacityLimitBytes: s.roomOf(e.owners).limit}, nil
+	return &kvdv1.EvictorResponse{
+		CapacityLimitBytes: s.roomOf(e.owners).limit,
+		WriteShareBytes:    e.owners.writeShare(req.GetNodeId()),
+	}, nil
 }
 
 // runRound evicts some of a namespace's excess, and reports whether another round may have more to do.

@@ -49,6 +49,8 @@ type ownerTable struct {
 	// lost has, by node ID, an upper bound on the bytes that the node has lost since its capacity last fell. Without
 	// the bound, a node that accepted more than it has reported would raise the limit with each put.
 	lost map[uint64]int64
+	// written has, by node ID, the latest report of what the clients on the node's host have put.
+	written map[uint64]float64
 }
 
 // A shardUsage says where the bytes of a namespace's values in one shard are.
@@ -58,7 +60,12 @@ type shardUsage struct {
 }
 
 func newOwnerTable() *ownerTable {
-	return &ownerTable{capacities: map[uint64]int64{}, shards: map[uint32]shardUsage{}, lost: map[uint64]int64{}}
+	return &ownerTable{
+		capacities: map[uint64]int64{},
+		shards:     map[uint32]shardUsage{},
+		lost:       map[uint64]int64{},
+		written:    map[uint64]float64{},
+	}
 }
 
 func (t *ownerTable) setCapacity(node uint64, bytes int64) {

@@ -12,6 +12,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/logutil"
+	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -21,7 +22,12 @@ import (
 
 // PutChunks implements kvdv1.EvictableServer.
 func (s *Service) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*kvdv1.PutChunksResponse, error) {
-	release, err := s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), admission.Request(proto.Size(req)))
+	size, err := checkChunks(req)
+	if err != nil {
+		return nil, err
+	}
+	cost := admission.Request(proto.Size(req) + size - len(req.GetData()))
+	release, err := s.cfg.Limiter.Acquire(auth.FromContext(ctx).Account(), cost)
 	if err != nil {
 		return nil, err
 	}
@@ -30,11 +36,17 @@ func (s *Service) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	if err := checkChunks(req); err != nil {
-		return nil, err
-	}
-	resp := &kvdv1.PutChunksResponse{NodeId: s.cfg.NodeID, Nonces: make([]uint64, len(req.GetChunks()))}
 	rest := req.GetData()
+	if len(req.GetSessionId()) > 0 {
+		// The client can still change its memory, so only a copy can be verified and stored.
+		buf := protoalias.Buffers.Get(size)
+		defer protoalias.Buffers.Put(buf)
+		rest = (*buf)[:size]
+		if s.sessions.ReadLent(ctx, req.GetSessionId(), rest, req.GetLentOffset()) != nil {
+			return &kvdv1.PutChunksResponse{Unread: true}, nil
+		}
+	}
+	resp := &kvdv1.PutChunksResponse{NodeId: s.cfg.NodeID, Nonces: make([]uint64, len(req.GetChunks())), ReadsLent: true}
 	for i, c := range req.GetChunks() {
 		data := rest[:c.GetSize()]
 		rest = rest[len(data):]
@@ -53,26 +65,34 @@ func (s *Service) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*
 	// The threshold is above the mean that the namespace's limit allows, so some node is below it.
 	capacity, room := s.cfg.Tiers.Space(ns)
 	resp.NearlyFull = len(resp.NoRoom) > 0 || room <= capacity/32
+	if req.GetWrittenBytes() > 0 {
+		s.stateOf(ns).reporter.noteHostWrite()
+	}
+	resp.WithinShare = s.stateOf(ns).hostWrites.add(req.GetWrittenBytes())
 	return resp, nil
 }
 
-// checkChunks returns a status error unless a request's chunks are well-formed and add up to its data.
-func checkChunks(req *kvdv1.PutChunksRequest) error {
+// checkChunks returns the total size of a request's chunks. It returns a status error unless they are well-formed,
+// and add up to the request's data or are in lent memory.
+func checkChunks(req *kvdv1.PutChunksRequest) (total int, err error) {
 	if n := len(req.GetChunks()); n > layout.MaxCacheBatch {
-		return rpcerr.Invalid("put chunks: the request has %d; the limit is %d", n, layout.MaxCacheBatch)
+		return 0, rpcerr.Invalid("put chunks: the request has %d; the limit is %d", n, layout.MaxCacheBatch)
 	}
-	total := 0
 	for _, c := range req.GetChunks() {
 		validIndex := c.GetIndex() >= 0 && c.GetIndex() < layout.MaxEvictableChunks
 		if !validIndex || c.GetSize() == 0 || c.GetSize() > layout.ChunkSize {
-			return rpcerr.Invalid("put chunks: invalid index %d or size %d", c.GetIndex(), c.GetSize())
+			return 0, rpcerr.Invalid("put chunks: invalid index %d or size %d", c.GetIndex(), c.GetSize())
 		}
 		total += int(c.GetSize())
 	}
-	if total != len(req.GetData()) {
-		return rpcerr.Invalid("put chunks: they have %d bytes, but the request has %d", total, len(req.GetData()))
+	switch isLent := len(req.GetSessionId()) > 0; {
+	case isLent && (total > layout.MaxPutBytes || len(req.GetData()) > 0):
+		return 0, rpcerr.Invalid("put chunks: a request for lent memory can have no data, and at most %d bytes of chunks",
+			layout.MaxPutBytes)
+	case !isLent && total != len(req.GetData()):
+		return 0, rpcerr.Invalid("put chunks: they have %d bytes, but the request has %d", total, len(req.GetData()))
 	}
-	return nil
+	return total, nil
 }
 
 // putChunk stores one chunk, and returns the nonce of its receipt, or zero if this node cannot keep it.

@@ -42,6 +42,7 @@ type reporter struct {
 	reads     []*kvdv1.KeyRead
 	lastWrite layout.KeyTag
 	overLimit bool  // as of lastWrite, whose put then waits for the report
+	hostWrote bool  // whether a client on this host has put since the last report
 	refused   int64 // see kvdv1.EvictorReport.RefusedBytes
 	sent      time.Time
 	sending   bool
@@ -79,6 +80,12 @@ func (r *reporter) noteWrite(tag layout.KeyTag, overLimit bool) {
 	r.overLimit = overLimit
 }
 
+func (r *reporter) noteHostWrite() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.hostWrote = true
+}
+
 func (r *reporter) noteRefusal(size int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -88,7 +95,7 @@ func (r *reporter) noteRefusal(size int64) {
 func (r *reporter) due() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return len(r.reads) > 0 || r.lastWrite != 0 || time.Since(r.sent) >= idleInterval
+	return len(r.reads) > 0 || r.lastWrite != 0 || r.hostWrote || time.Since(r.sent) >= idleInterval
 }
 
 // request asks for a report that begins after the call. If start is true, the caller must start a sender.
@@ -117,6 +124,7 @@ func (r *reporter) next() (report *kvdv1.EvictorReport, ended chan<- struct{}) {
 	ended = r.requested
 	r.reads = nil
 	r.lastWrite = 0
+	r.hostWrote = false
 	r.requested = nil
 	r.sent = time.Now()
 	return report, ended
@@ -222,6 +230,7 @@ func (s *Service) requestReport(ns *kvdv1.NamespaceInfo) <-chan struct{} {
 func (s *Service) sendReport(ctx context.Context, ns *kvdv1.NamespaceInfo, report *kvdv1.EvictorReport) {
 	report.NamespaceId = ns.GetId()
 	report.NodeId = s.cfg.NodeID
+	report.HostWrittenBytes = s.stateOf(ns).hostWrites.recent()
 	report.CapacityBytes, _ = s.cfg.Tiers.Space(ns)
 	if report.GetLastWrite() == 0 {
 		report.OverLimit = s.seesExcess(ns)
@@ -229,6 +238,7 @@ func (s *Service) sendReport(ctx context.Context, ns *kvdv1.NamespaceInfo, repor
 	// One attempt must outlast the evictor's own requests to a shard that is down.
 	route := router.Route{Shard: s.evictorShard(ns), Timeout: 5 * callTimeout}
 	resp, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Evictable_Report_FullMethodName, report, s.Report)
+	s.stateOf(ns).hostWrites.setShare(resp.GetWriteShareBytes()) // zero after an error
 	if err == nil {
 		s.stateOf(ns).reporter.capacityLimit.Store(resp.GetCapacityLimitBytes())
 	} else if ctx.Err() == nil {

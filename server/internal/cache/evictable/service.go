@@ -84,6 +84,11 @@ type Transport interface {
 	Unresponsive(id raft.NodeID, limit time.Duration) bool
 }
 
+// Sessions reads the memory of clients on this host. clientsession.Manager implements and documents it.
+type Sessions interface {
+	ReadLent(ctx context.Context, session, dst []byte, offset uint64) error
+}
+
 // Config configures a Service. All fields except HeapBytes are required.
 type Config struct {
 	NodeID uint64
@@ -112,7 +117,8 @@ type Config struct {
 // Service implements kvdv1.EvictableServer. It is safe for concurrent use.
 type Service struct {
 	kvdv1.UnimplementedEvictableServer
-	cfg Config
+	cfg      Config
+	sessions Sessions
 	// changed is notified when a value may have become obsolete.
 	changed syncutil.Signal
 
@@ -125,6 +131,7 @@ type namespace struct {
 	uncommitted *uncommittedValues
 	reconciler  *reconciler
 	reporter    *reporter
+	hostWrites  hostWrites
 	evictor     *evictor // idle unless this node leads the namespace's evictorShard
 	// oldest has, by shard, a version below which this node's replica has no record.
 	oldest []atomic.Uint64
@@ -139,6 +146,10 @@ func New(cfg Config) *Service {
 		namespaces: map[uint32]*namespace{},
 	}
 }
+
+// SetSessions must be called before the Service gets requests. The sessions are not part of Config, because they
+// report reads to the Service, and so are created after it.
+func (s *Service) SetSessions(sessions Sessions) { s.sessions = sessions }
 
 // Start starts the background tasks, which end when the node stops.
 func (s *Service) Start() {

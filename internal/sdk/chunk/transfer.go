@@ -1,0 +1,83 @@
+package chunk
+
+import (
+	"context"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/protoalias"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// minLentBytes is the size of the smallest batch that is worth a buffer of lent memory.
+const minLentBytes = 64 << 10
+
+// transfer passes a batch to its node, through lent memory if the node can read that, and otherwise over gRPC.
+func (o *Owners) transfer(ctx context.Context, b *putBatch, remote *conn.Remote) (*kvdv1.PutChunksResponse, error) {
+	req := &kvdv1.PutChunksRequest{NamespaceId: o.cluster.Namespace().ID}
+	if b.node == b.chunks[0].own {
+		req.WrittenBytes = o.unreported.Swap(0)
+	}
+	if resp, ok, err := o.transferLent(ctx, b, req, remote); ok {
+		return resp, err
+	}
+	// The data is copied, because gRPC may go on reading it after a call has failed, when the caller's memory may no
+	// longer be mapped.
+	pooled := protoalias.Buffers.Get(b.bytes)
+	req.Chunks = b.encode(*pooled)
+	req.Data = (*pooled)[:b.bytes]
+	data := mem.NewBuffer(pooled, protoalias.Buffers)
+	defer data.Free()
+	return remote.BulkEvictable.PutChunks(ctx, req, grpc.ForceCodecV2(protoalias.Lend(data)))
+}
+
+// transferLent is like transfer, given a request without chunks. ok is false if the batch must go over gRPC instead.
+//
+// After a failed call, the node may read the buffer although it has been reused. The checksums then do not match,
+// so the node stores nothing.
+func (o *Owners) transferLent(
+	ctx context.Context, b *putBatch, template *kvdv1.PutChunksRequest, remote *conn.Remote,
+) (resp *kvdv1.PutChunksResponse, ok bool, err error) {
+	s := b.node.Live()
+	if b.bytes < minLentBytes || !s.CanLend() || o.adviceOf(b.node).borrower != s {
+		return nil, false, nil
+	}
+	buf := o.cluster.Loan.Get()
+	if buf == nil {
+		return nil, false, nil
+	}
+	defer buf.Free()
+	id, err := buf.LendTo(ctx, s)
+	if err != nil {
+		return nil, false, err
+	}
+	buf.Populate(0, b.bytes)
+	resp, err = remote.Evictable.PutChunks(ctx, &kvdv1.PutChunksRequest{
+		NamespaceId:  template.GetNamespaceId(),
+		WrittenBytes: template.GetWrittenBytes(),
+		Chunks:       b.encode(buf.Bytes()),
+		SessionId:    id,
+		LentOffset:   uint64(buf.Offset),
+	})
+	return resp, !resp.GetUnread(), err
+}
+
+// encode copies the batch's chunks to buf, and returns their descriptions.
+func (b *putBatch) encode(buf []byte) []*kvdv1.PutChunksRequest_Chunk {
+	chunks := make([]*kvdv1.PutChunksRequest_Chunk, len(b.chunks))
+	for i, c := range b.chunks {
+		size := copy(buf, c.data())
+		chunks[i] = &kvdv1.PutChunksRequest_Chunk{
+			Value:        c.Value.encode(),
+			Index:        c.Index + int64(c.i),
+			Size:         uint32(size),
+			Checksum:     layout.ValueSum(buf[:size]),
+			MinValueSize: c.MinValueSize,
+		}
+		buf = buf[size:]
+	}
+	return chunks
+}
