@@ -62,7 +62,7 @@ type Boundaries struct {
 
 // NewBoundaries returns the boundaries that namespaces and tokens make. It keeps both slices.
 func NewBoundaries(namespaces []*kvdv1.NamespaceInfo, tokens []*kvdv1.TokenInfo) Boundaries {
-	var all []boundary
+	all := make([]boundary, 0, len(namespaces))
 	for _, token := range tokens {
 		for _, g := range token.GetGrants() {
 			if isURL(g.GetNamespace()) {
@@ -185,8 +185,12 @@ type ownedDir struct {
 
 // checkChange returns nil if next may replace b. It looks only at what next adds, and so never refuses a revocation.
 func (b Boundaries) checkChange(next Boundaries) *conflict {
+	existing := b.sorted // Both lists are sorted, so one pass finds the additions.
 	for _, added := range next.sorted {
-		if b.has(added.url) {
+		for len(existing) > 0 && existing[0].url < added.url {
+			existing = existing[1:]
+		}
+		if len(existing) > 0 && existing[0].url == added.url {
 			continue
 		}
 		for _, other := range next.sorted {

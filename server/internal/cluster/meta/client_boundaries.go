@@ -17,7 +17,7 @@ type Releaser interface {
 }
 
 // Boundaries returns the boundaries that this node knows, which may be stale.
-func (c *Client) Boundaries() Boundaries { return NewBoundaries(c.Namespaces.List(), c.Tokens.Infos()) }
+func (c *Client) Boundaries() Boundaries { return c.Namespaces.boundaries(c.Tokens.Infos()) }
 
 // LatestBoundaries is like [Client.Boundaries], but first tries briefly to catch up with the leader. It reports
 // whether that has succeeded.
@@ -39,7 +39,7 @@ func (c *Client) prepareBoundaries(ctx context.Context, r Releaser, change func(
 	}
 	expired := c.Tokens.Expired(c.Clock.Now())
 	isExpired := func(t *kvdv1.TokenInfo) bool { return slices.Contains(expired, t.GetId()) }
-	current := NewBoundaries(c.Namespaces.List(), slices.DeleteFunc(c.Tokens.Infos(), isExpired))
+	current := c.Namespaces.boundaries(slices.DeleteFunc(c.Tokens.Infos(), isExpired))
 	conflict := current.checkChange(change(current))
 	if conflict == nil {
 		return nil

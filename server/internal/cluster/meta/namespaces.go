@@ -130,6 +130,12 @@ func (n *Namespaces) Count() int { return len(n.known.Load().byID) }
 // List returns all namespaces, sorted by ID.
 func (n *Namespaces) List() []*kvdv1.NamespaceInfo { return slices.Clone(n.known.Load().sorted) }
 
+// boundaries returns the boundaries that the namespaces make together with tokens. The namespaces are already in the
+// order of their origins, which leaves little to sort.
+func (n *Namespaces) boundaries(tokens []*kvdv1.TokenInfo) Boundaries {
+	return NewBoundaries(n.known.Load().byOrigin, tokens)
+}
+
 func highestID(all []*kvdv1.NamespaceInfo) (id uint32) {
 	for _, ns := range all {
 		id = max(id, ns.GetId())

@@ -28,9 +28,9 @@ func TestChangeOfOneNamespaceDoesNotRebuildTheOthers(t *testing.T) {
 }
 
 func TestWithoutLeavesThePublishedSetUnchanged(t *testing.T) {
-	first := &kvdv1.NamespaceInfo{Id: 1, Name: "first"}
-	second := &kvdv1.NamespaceInfo{Id: 2, Name: "second", Alias: "alias"}
-	third := &kvdv1.NamespaceInfo{Id: 3, Name: "third"}
+	first := &kvdv1.NamespaceInfo{Id: 1, Name: "first", Origin: "s3://b/c/"}
+	second := &kvdv1.NamespaceInfo{Id: 2, Name: "second", Alias: "alias", Origin: "s3://b/b/"}
+	third := &kvdv1.NamespaceInfo{Id: 3, Name: "third", Origin: "s3://b/a/"}
 	setOf := func(all ...*kvdv1.NamespaceInfo) *namespaceSet {
 		s := newNamespaceSet(0, nil)
 		for _, ns := range all {
@@ -41,4 +41,5 @@ func TestWithoutLeavesThePublishedSetUnchanged(t *testing.T) {
 	published := setOf(third, first, second)
 	require.Equal(t, setOf(first, third), published.without(second.GetId()))
 	require.Equal(t, setOf(first, second, third), published)
+	require.Equal(t, []*kvdv1.NamespaceInfo{third, second, first}, published.byOrigin)
 }

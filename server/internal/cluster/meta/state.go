@@ -122,7 +122,7 @@ func (s State) ApplyCommand(b *engine.Batch, index uint64, cmd *kvdv1.Command) (
 	return result, s.Namespaces.updateReleased(b, before, s.boundaries())
 }
 
-func (s State) boundaries() Boundaries { return NewBoundaries(s.Namespaces.List(), s.Tokens.Infos()) }
+func (s State) boundaries() Boundaries { return s.Namespaces.boundaries(s.Tokens.Infos()) }
 
 // applyAccess applies a command that changes namespaces or tokens.
 func (s State) applyAccess(b *engine.Batch, index uint64, cmd *kvdv1.Command) (any, error) {
