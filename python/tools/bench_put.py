@@ -91,10 +91,11 @@ def start_socket(stack, size):
     return System([receiver], put_many)
 
 
-def start_kvd(stack, *namespace_flags):
+def start_kvd(stack, transport, *namespace_flags):
     cluster = stack.enter_context(dev_cluster(f"--nodes={NODES}", "--memory=2GiB"))
     cluster.kvctl("namespace", "create", "bench", *namespace_flags)
-    client = stack.enter_context(kvd.Client("bench", endpoints=cluster.endpoints, transport="tcp"))
+    client = kvd.Client("bench", endpoints=cluster.endpoints, transport=transport)
+    stack.enter_context(client)
     pids = [*cluster.pids, client.stats().agent_pid]
     return System(pids, client.put_many, client.get, client.get_many, client.delete_many)
 
@@ -236,13 +237,13 @@ def compare(batch, systems, size, rounds):
         yield result(f"Network traffic, {batch}", name, "bytes per byte", *network)
 
 
-def measure(valkey_server, batches, size, rounds):
+def measure(valkey_server, transport, batches, size, rounds):
     with contextlib.ExitStack() as stack:
         systems = {
             FLOOR: start_socket(stack, size),
-            "kvd": start_kvd(stack, "--evict", f"--storage-quota={4 * size}"),
+            "kvd": start_kvd(stack, transport, "--evict", f"--storage-quota={4 * size}"),
             # In one cluster, the collection of durable values would be charged to the others.
-            "a durable put": start_kvd(stack),
+            "a durable put": start_kvd(stack, transport),
             "Mooncake Store": start_mooncake(stack, size),
             "Valkey": start_valkey(stack, valkey_server),
         }
@@ -255,6 +256,12 @@ def main():
     parser.add_argument("--mib", type=int, default=192, help="what each system stores per round")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--batch", action="append", choices=BATCHES, help="measure only this one")
+    parser.add_argument(
+        "--transport",
+        choices=("tcp", "shm"),
+        default="tcp",
+        help="with shm, kvd's nodes read the values from lent memory, as on the writer's own host",
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to FILE")
     args = parser.parse_args()
     if args.mib < 64 or args.mib % 64 or args.rounds < 1:
@@ -266,11 +273,12 @@ def main():
     report["settings"] = {
         "size": f"{args.mib}MiB",
         "rounds": str(args.rounds),
+        "transport": args.transport,
         MOONCAKE: metadata.version(MOONCAKE),
         "Valkey": subprocess.check_output([server, "--version"], text=True).partition(" sha=")[0],
     }
     batches = args.batch or BATCHES
-    report["results"] = list(measure(server, batches, args.mib * MIB, args.rounds))
+    report["results"] = list(measure(server, args.transport, batches, args.mib * MIB, args.rounds))
     write_report(report, args.json)
 
 
