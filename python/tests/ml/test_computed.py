@@ -64,7 +64,8 @@ def test_two_hosts_compute_each_value_once(fabric, job, transport):
         with fabric.add_host().enter(), kvd.Client("latents", transport=transport, **job) as client:
             for _epoch in range(2):
                 assert client.get_or_compute(batch, compute) == [values[key] for key in batch]
-            assert client.stats().bytes[transport] >= SIZES["many chunks"]
+                stats = client.stats()  # waits for the queue, so the next epoch reads the nodes
+            assert stats.bytes[transport] >= SIZES["many chunks"]
     assert sorted(computed) == sorted(keys)
 
 
