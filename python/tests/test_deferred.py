@@ -7,11 +7,14 @@ import pickle
 import resource
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import kvd
 from cluster import eventually
+from kvd._connection import Connection, Op
 
 
 def never(keys):
@@ -110,6 +113,24 @@ def test_exit_waits_for_the_queue(namespace, other, key):
     command = "sh", "-c", 'kill -KILL $("$0" -c "$1")', sys.executable, program
     subprocess.run(command, check=True, start_new_session=True)
     assert other.get_or_compute([f"{key}b"], never) == [f"{key}b"]
+
+
+def test_threads_report_bypassed_values_once(namespace, key, monkeypatch):
+    call = Connection.call
+    together = threading.Barrier(3, timeout=60)
+
+    def attach_together(connection, op, *args, **options):
+        if op == Op.ATTACH:
+            together.wait()
+        return call(connection, op, *args, **options)
+
+    with kvd.Client(namespace, timeout=62) as client:
+        client._computed._bypass(5)  # as while the agent could not be reached
+        with monkeypatch.context() as patch, ThreadPoolExecutor(3) as threads:
+            patch.setattr(Connection, "call", attach_together)
+            list(threads.map(lambda i: client.get_or_compute([f"{key}/{i}"], echo), range(3)))
+        assert client.stats().bypassed == 5
+        assert client._computed.unreported == 0
 
 
 @pytest.mark.parametrize("free", range(5))

@@ -61,7 +61,7 @@ func (s *computedStore) discarded(values int, cause error) {
 
 var (
 	errTooSlow = errors.New("the cluster did not take them in time; see kvctl cluster health")
-	// errRaisedLater discards the queue without a warning, because the next miss raises the cause.
+	// errRaisedLater discards the queue without a warning, because the failed put reports the cause.
 	errRaisedLater = errors.New("a put has failed")
 )
 
@@ -80,7 +80,10 @@ func (s *computedStore) putQueued(ctx context.Context, entries []kvd.Entry) {
 		}
 		replaceFailures(results, errStalled)
 	}
-	_ = s.settle(ctx, entries, results) // it has cleared mayDefer, so the next miss gets the error itself
+	// The next miss waits for its put, but may never come, or may not meet the same error.
+	if err := s.settle(ctx, entries, results); err != nil {
+		s.discarded(0, err)
+	}
 }
 
 func isStored(err error) bool { return err == nil || errors.Is(err, kvd.ErrConflict) }
@@ -323,10 +326,31 @@ func (c *conn) writeLarge(ctx context.Context, e kvd.Entry) (version uint64, err
 // awaitQueue orders the request of an ordinary connection after the values that its client has queued. A read of
 // some keys waits only if one of those keys is queued, and any other use of the namespace waits for all values.
 func (c *conn) awaitQueue(ctx context.Context) error {
-	if c.backend == nil || c.backend.computed.queue.IsEmpty() {
+	if c.backend == nil {
 		return nil
 	}
-	queue := c.backend.computed.queue
+	for _, queue := range c.backends.pendingQueues(c.backend) {
+		if err := c.await(ctx, queue); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// pendingQueues returns the queues that have values, of all backends with the settings of own. A Python client can use
+// two of them, if it has dialed a successor before an older backend has moved on to that.
+func (set *backendSet) pendingQueues(own *backend) (queues []*putqueue.Queue) {
+	set.mu.Lock()
+	defer set.mu.Unlock()
+	for _, b := range set.backends {
+		if !b.computed.queue.IsEmpty() && b.key == own.key {
+			queues = append(queues, b.computed.queue)
+		}
+	}
+	return queues
+}
+
+func (c *conn) await(ctx context.Context, queue *putqueue.Queue) error {
 	switch c.req.op {
 	case opMap, opMeter, opReopen, opClose, opRead, opWrite, opOwners, opOwnerOf, opRunOwners, opPrefetch:
 		return nil

@@ -200,13 +200,14 @@ class ComputeCache:
     def _attach(self, connection: _Connection) -> None:
         greeting = self._pool.greeting()
         greeting["has_read"] = self._has_read
-        greeting["bypassed"] = bypassed = self.unreported
+        # The count is taken at once, so that no other thread reports it too.
+        greeting["bypassed"] = bypassed = self._unreported.pop(os.getpid(), 0)
         try:
             _, trailer = connection.call(Op.ATTACH, args=greeting)
         except Error:
             connection.ready = False
+            self._bypass(bypassed)
             raise
-        self._bypass(-bypassed)
         connection.backend = trailer["result"]["backend"]
         self._pool.check_locks(connection)
 
