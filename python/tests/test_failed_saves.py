@@ -76,6 +76,14 @@ def test_exception_behind_a_cache(fs, path, cache, opener, tmp_path):
     assert fs.cat(path) == b"emergency"
 
 
+def test_exception_in_open_files_behind_a_cache(fs, path):
+    opened = fsspec.open_files([f"simplecache::kvd://{path}"], "wb")
+    with pytest.raises(ZeroDivisionError), opened as (file,):
+        file.write(b"fragment")
+        raise ZeroDivisionError
+    assert fs.cat(path) == OLD
+
+
 def test_close_in_finally(fs, path, client, key, data):
     compressed = fs.open(path, "wb", compression="gzip")
     for file in (

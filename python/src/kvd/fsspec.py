@@ -698,8 +698,9 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         pairs = _Planner(self).plan("put", lpath, rpath, recursive, maxdepth)
         if is_upload_of_failed_save():
             for local_path, path in pairs:
-                log.warning("discarding %r: its with block raised an exception", path)
-                os.remove(local_path)  # the cache would otherwise serve the fragment
+                with contextlib.suppress(FileNotFoundError):  # open_files uploads each file twice
+                    os.remove(local_path)  # the cache would otherwise serve the fragment
+                    log.warning("discarding %r: its with block raised an exception", path)
             return
         self._transfer(self.put_file, pairs, callback, options)
 
