@@ -567,6 +567,7 @@ def test_job_outlives_a_drop(nodes, job, caplog):
         replace_token("writer", "features:read,write")
         eventually(lambda: is_hit(client, ["new"]) and client.get("new", None))
         assert len(warnings_of(caplog)) == 1
+        assert "until that namespace exists" in caplog.text
 
 
 def test_only_a_named_namespace_may_be_unavailable():

@@ -194,7 +194,14 @@ func mayBeDrop(err error) bool {
 
 // trip makes calls skip the cluster until p, or a later probe, succeeds.
 func (br *breaker) trip(cause error, p probe) {
-	br.warn("get_or_compute does not cache values in %q until the cluster recovers: %v", br.key.Namespace, cause)
+	recovery := "the cluster recovers"
+	switch {
+	case br.key.Local:
+		recovery = "the local cache recovers"
+	case mayBeDrop(cause):
+		recovery = "that namespace exists and the token may use it"
+	}
+	br.warn("get_or_compute does not cache values in %q until %s: %v", br.key.Namespace, recovery, cause)
 	br.mu.Lock()
 	defer br.mu.Unlock()
 	br.next = p.clone()

@@ -36,11 +36,13 @@ var clusterOperations = map[op]string{
 	opPut:    "put",
 	opCreate: "put",
 	opAppend: "append",
-	opCopy:   "copy",
+	opCopy:   "copy or rename",
 	opAdd:    "add",
 	opLock:   "lock",
 	opWait:   "wait",
 }
+
+var errOnlyComputed = fmt.Errorf("%w, and the local cache keeps only the values of get_or_compute", kvd.ErrNoCluster)
 
 // checkLocal returns an error if the request needs a cluster, and the connection has only the local cache.
 func (c *conn) checkLocal() error {
@@ -48,7 +50,7 @@ func (c *conn) checkLocal() error {
 		return nil
 	}
 	if name, ok := clusterOperations[c.req.op]; ok {
-		return fmt.Errorf("%s: %w, and the local cache keeps only the values of get_or_compute", name, kvd.ErrNoCluster)
+		return fmt.Errorf("%s: %w", name, errOnlyComputed)
 	}
 	return nil
 }

@@ -260,10 +260,13 @@ func exceptionFor(err error) string {
 
 // remedyFor returns what a Python program can do about err, or "" if its message says all there is.
 func remedyFor(err error) string {
+	const setEndpoints = "pass endpoints=, or set KVD_ENDPOINTS, such as with the export line that kvd dev prints"
 	switch {
+	case errors.Is(err, errOnlyComputed):
+		return setEndpoints
 	case errors.Is(err, kvd.ErrNoCluster):
-		return "pass endpoints=, or set KVD_ENDPOINTS, such as with the export line that kvd dev prints; " +
-			"a client of a bucket's URL needs none, nor does get_or_compute with allow_unavailable=True"
+		return setEndpoints + "; a client of a bucket's URL needs none, nor does get_or_compute with " +
+			"allow_unavailable=True, unless it has a cluster's settings, such as KVD_TOKEN or KVD_CA"
 	case errors.Is(err, kvd.ErrUnauthenticated):
 		return "check token= or token_file= (KVD_TOKEN or KVD_TOKEN_FILE), and the client's certificate if it needs one"
 	case errors.Is(err, kvd.ErrNotListed):
