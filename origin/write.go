@@ -49,7 +49,7 @@ func (*ConflictError) Is(target error) bool { return target == ErrConflict }
 type Write struct {
 	Key string
 	// ID is unique to this value of the key, and the same in every attempt to write it. It is stored
-	// with the object, and has at most 128 bytes of printable ASCII.
+	// with the object, and has at most 128 bytes of printable ASCII. Compare IDs with [SameWrite].
 	ID string
 	// Replaces is the version that the origin must have. If it is empty, the key must not exist.
 	Replaces string
@@ -67,6 +67,8 @@ type Write struct {
 	// ProbablyNew tells [Origin.Put] that the key is expected not to exist, and that this is the first
 	// attempt. If the store enforces conditions, Put then inspects the key only after a refusal.
 	ProbablyNew bool
+	// Inspected, if set, saves the first attempt its own inspection of the key, unless it has expired.
+	Inspected *Inspection
 	// Approve, if set, takes the place of Replaces. It is called before each request with what the key
 	// has, whose Version is empty if that is nothing, and the ID of the write that made it. If it returns
 	// nil, the request is conditional on that version. Otherwise the write fails with its error.
@@ -100,6 +102,13 @@ type Write struct {
 	// replacesAny means that the caller has set no condition, so a role that may not read can make the write.
 	replacesAny bool
 	attempted   func(error) // if set, takes the outcome of each request that can change the key
+}
+
+// An Inspection is an earlier result of [Origin.Inspect].
+type Inspection struct {
+	Object  Object // its Version is empty if the key does not exist
+	WriteID string
+	Expires time.Time
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can
@@ -284,7 +293,7 @@ func (o *Origin) putRequest(data content) func(context.Context, Write) (string, 
 	}
 }
 
-func (w Write) made(_ Object, writeID string) bool { return writeID != "" && writeID == w.ID }
+func (w Write) made(_ Object, writeID string) bool { return SameWrite(writeID, w.ID) }
 
 // Assemble does as much of Complete as readers cannot see. It is optional: a writer that must wait for
 // earlier changes calls it first, so that later changes wait less. Complete must get the same parts.
@@ -405,6 +414,10 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		if c.assumeAbsent {
 			c.assumeAbsent = false
 			return Object{}, "", o.checkMark(ctx, c.Key)
+		}
+		if earlier := c.Inspected; earlier != nil && time.Now().Before(earlier.Expires) {
+			c.Inspected = nil
+			return earlier.Object, earlier.WriteID, nil
 		}
 		return o.inspect(ctx, c.Key)
 	}

@@ -31,10 +31,11 @@ number. The deletion is not atomic, and keys that are written in the meantime
 may remain. Finding the keys requires read permission in addition to write
 permission.
 
-In a writable cache namespace, the keys are deleted one at a time, starting with
-the newest. A checkpoint's completion marker thus leaves the bucket before the
-checkpoint's shards do. The command stops with exit code 4 at a key that was
-rewritten in the meantime, because that key may be a completion marker.` +
+In a writable cache namespace, the newest keys are deleted first. A checkpoint's
+completion marker thus leaves the bucket before the checkpoint's shards do. Only
+keys that were written concurrently through a cluster are deleted in parallel.
+The command stops with exit code 4 at a key that was rewritten in the meantime,
+because that key may be a completion marker.` +
 			literalHelp + uploadHelp,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41

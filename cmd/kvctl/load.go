@@ -77,6 +77,8 @@ type loader struct {
 	// copying its target's value, so the target must be in this set. Otherwise the link would get a
 	// value that did not come from the archive.
 	stored sync.Map
+	// group is set for a directory, whose files have no order. The large members of an archive keep theirs.
+	group *core.WriteGroup
 }
 
 func (l *loader) loadDir(dir string) error {
@@ -92,6 +94,7 @@ func (l *loader) loadDir(dir string) error {
 		l.progress.note("found %d files so far", len(files))
 	})
 	l.progress.setTotal(total)
+	l.group = core.NewWriteGroup()
 	for _, f := range files {
 		key := l.prefix + f.name
 		err := l.start(key, f.size, func() error {
@@ -278,7 +281,7 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 	case !errors.Is(err, kvd.ErrNotFound):
 		return err
 	}
-	w, err := l.client.Create(l.ctx, []byte(key), core.ExpectedSize(size))
+	w, err := l.client.Create(l.ctx, []byte(key), core.ExpectedSize(size), core.InGroup(l.group))
 	if err != nil {
 		return err
 	}

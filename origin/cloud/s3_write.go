@@ -196,7 +196,7 @@ func (b *s3Bucket) complete(ctx context.Context, w origin.Write, u origin.Upload
 // versionMadeBy returns the version of w's key, or "" unless that is known to be the result of w.
 func (b *s3Bucket) versionMadeBy(ctx context.Context, w origin.Write) string {
 	current, writeID, err := b.head(ctx, w.Key, "")
-	if err != nil || writeID != w.ID {
+	if err != nil || !origin.SameWrite(writeID, w.ID) {
 		return ""
 	}
 	return current.Version
@@ -212,7 +212,7 @@ func (b *s3Bucket) wasAborted(ctx context.Context, w origin.Write, upload s3Uplo
 	}
 	current, writeID, err := b.head(ctx, w.Key, "")
 	answered := err == nil || errors.Is(err, origin.ErrNotFound)
-	return answered && current.Version == w.Replaces && writeID != w.ID
+	return answered && current.Version == w.Replaces && !origin.SameWrite(writeID, w.ID)
 }
 
 func (b *s3Bucket) abort(ctx context.Context, u origin.Upload) error {

@@ -1049,6 +1049,7 @@ type PutRequest struct {
 	// key's layout.ExactPrefix.
 	Directory       []byte `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`
 	OrderedByCommit bool   `protobuf:"varint,71,opt,name=ordered_by_commit,json=orderedByCommit,proto3" json:"ordered_by_commit,omitempty"` // The upload waits even for the changes since it began. See Change.opened.
+	OrderedAfter    uint64 `protobuf:"varint,72,opt,name=ordered_after,json=orderedAfter,proto3" json:"ordered_after,omitempty"`            // See DeleteRequest.ordered_after.
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1216,6 +1217,13 @@ func (x *PutRequest) GetOrderedByCommit() bool {
 	return false
 }
 
+func (x *PutRequest) GetOrderedAfter() uint64 {
+	if x != nil {
+		return x.OrderedAfter
+	}
+	return 0
+}
+
 // Increment adds to a value that is a signed 64-bit integer in decimal. An absent key counts as zero.
 type Increment struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1325,14 +1333,17 @@ func (x *CopySource) GetSize() int64 {
 }
 
 type DeleteRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NamespaceId   uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
-	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Precondition  *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"` // if_absent is not allowed.
-	Writer        *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
-	LockedAt      uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"` // See PutRequest.locked_at.
-	Timeline      *Timeline              `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                  // See PutRequest.timeline.
-	Directory     []byte                 `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`                // See PutRequest.directory.
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	NamespaceId  uint32                 `protobuf:"varint,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
+	Key          []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Precondition *Precondition          `protobuf:"bytes,3,opt,name=precondition,proto3" json:"precondition,omitempty"` // if_absent is not allowed.
+	Writer       *WriterStamp           `protobuf:"bytes,4,opt,name=writer,proto3" json:"writer,omitempty"`
+	LockedAt     uint64                 `protobuf:"varint,40,opt,name=locked_at,json=lockedAt,proto3" json:"locked_at,omitempty"` // See PutRequest.locked_at.
+	Timeline     *Timeline              `protobuf:"bytes,60,opt,name=timeline,proto3" json:"timeline,omitempty"`                  // See PutRequest.timeline.
+	Directory    []byte                 `protobuf:"bytes,70,opt,name=directory,proto3" json:"directory,omitempty"`                // See PutRequest.directory.
+	// If set, the origin may get the delete before the changes of other keys that have higher versions. That
+	// makes deletes concurrent in the upload queue although they arrive one after the other.
+	OrderedAfter  uint64 `protobuf:"varint,71,opt,name=ordered_after,json=orderedAfter,proto3" json:"ordered_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1414,6 +1425,13 @@ func (x *DeleteRequest) GetDirectory() []byte {
 		return x.Directory
 	}
 	return nil
+}
+
+func (x *DeleteRequest) GetOrderedAfter() uint64 {
+	if x != nil {
+		return x.OrderedAfter
+	}
+	return 0
 }
 
 // BatchRequest writes several keys of one shard, in a namespace without an origin. Each key has its own outcome,
@@ -2836,7 +2854,7 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\rlast_rollback\x18\x04 \x01(\x04R\flastRollback\x12!\n" +
 	"\fnamespace_id\x18U \x01(\rR\vnamespaceId\x12\x18\n" +
 	"\agateway\x18P \x01(\bR\agateway\x12\x1b\n" +
-	"\tlast_drop\x18V \x01(\x04R\blastDrop\"\xa7\x05\n" +
+	"\tlast_drop\x18V \x01(\x04R\blastDrop\"\xcc\x05\n" +
 	"\n" +
 	"PutRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
@@ -2861,14 +2879,15 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x06source\x182 \x01(\v2\x12.kvd.v1.CopySourceR\x06source\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x1c\n" +
 	"\tdirectory\x18F \x01(\fR\tdirectory\x12*\n" +
-	"\x11ordered_by_commit\x18G \x01(\bR\x0forderedByCommit\"!\n" +
+	"\x11ordered_by_commit\x18G \x01(\bR\x0forderedByCommit\x12#\n" +
+	"\rordered_after\x18H \x01(\x04R\forderedAfter\"!\n" +
 	"\tIncrement\x12\x14\n" +
 	"\x05delta\x18\x01 \x01(\x12R\x05delta\"a\n" +
 	"\n" +
 	"CopySource\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12%\n" +
 	"\x0eorigin_version\x18\x02 \x01(\fR\roriginVersion\x12\x12\n" +
-	"\x04size\x18\x03 \x01(\x03R\x04size\"\x94\x02\n" +
+	"\x04size\x18\x03 \x01(\x03R\x04size\"\xb9\x02\n" +
 	"\rDeleteRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x128\n" +
@@ -2876,7 +2895,8 @@ const file_kvd_v1_kv_proto_rawDesc = "" +
 	"\x06writer\x18\x04 \x01(\v2\x13.kvd.v1.WriterStampR\x06writer\x12\x1b\n" +
 	"\tlocked_at\x18( \x01(\x04R\blockedAt\x12,\n" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x1c\n" +
-	"\tdirectory\x18F \x01(\fR\tdirectory\"\x8b\x01\n" +
+	"\tdirectory\x18F \x01(\fR\tdirectory\x12#\n" +
+	"\rordered_after\x18G \x01(\x04R\forderedAfter\"\x8b\x01\n" +
 	"\fBatchRequest\x12\x16\n" +
 	"\x06writes\x18\x01 \x01(\fR\x06writes\x12&\n" +
 	"\x03put\x18\x02 \x01(\v2\x12.kvd.v1.PutRequestH\x00R\x03put\x12/\n" +

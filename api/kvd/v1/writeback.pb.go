@@ -1736,7 +1736,9 @@ func (x *GetWriteIDsRequest) GetKeys() [][]byte {
 type GetWriteIDsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In the order of the keys. An ID is empty if there is no object, or if kvd did not write the object.
-	WriteIds      [][]byte `protobuf:"bytes,1,rep,name=write_ids,json=writeIds,proto3" json:"write_ids,omitempty"`
+	WriteIds [][]byte `protobuf:"bytes,1,rep,name=write_ids,json=writeIds,proto3" json:"write_ids,omitempty"`
+	// The ID of each key's newest queued change, or an empty one. An older node omits the list.
+	QueuedIds     [][]byte `protobuf:"bytes,2,rep,name=queued_ids,json=queuedIds,proto3" json:"queued_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1774,6 +1776,13 @@ func (*GetWriteIDsResponse) Descriptor() ([]byte, []int) {
 func (x *GetWriteIDsResponse) GetWriteIds() [][]byte {
 	if x != nil {
 		return x.WriteIds
+	}
+	return nil
+}
+
+func (x *GetWriteIDsResponse) GetQueuedIds() [][]byte {
+	if x != nil {
+		return x.QueuedIds
 	}
 	return nil
 }
@@ -3363,9 +3372,11 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x05error\x18\x03 \x01(\v2\x11.kvd.v1.ItemErrorR\x05error\"K\n" +
 	"\x12GetWriteIDsRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
-	"\x04keys\x18\x02 \x03(\fR\x04keys\"2\n" +
+	"\x04keys\x18\x02 \x03(\fR\x04keys\"Q\n" +
 	"\x13GetWriteIDsResponse\x12\x1b\n" +
-	"\twrite_ids\x18\x01 \x03(\fR\bwriteIds\"\x8a\x01\n" +
+	"\twrite_ids\x18\x01 \x03(\fR\bwriteIds\x12\x1d\n" +
+	"\n" +
+	"queued_ids\x18\x02 \x03(\fR\tqueuedIds\"\x8a\x01\n" +
 	"\fEvictRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x1d\n" +
 	"\n" +

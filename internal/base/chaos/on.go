@@ -58,6 +58,7 @@ var names = [variants]string{
 	MergedAcross:        "merged-across",
 	LogUnordered:        "log-unordered",
 	DeleteBeforeLog:     "delete-before-log",
+	DeleteAllAtOnce:     "delete-all-at-once",
 	LateRequestIgnored:  "late-request-ignored",
 	FileBeforeRow:       "file-before-row",
 	CommitUncovered:     "commit-uncovered",

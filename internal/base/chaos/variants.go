@@ -87,6 +87,8 @@ const (
 	LogUnordered
 	// DeleteBeforeLog sends a delete to the origin without waiting for earlier logs.
 	DeleteBeforeLog
+	// DeleteAllAtOnce deletes all files under a prefix in one wave.
+	DeleteAllAtOnce
 	// LateRequestIgnored changes a key while an unanswered request may still undo that.
 	LateRequestIgnored
 	// FileBeforeRow has a node create a copy's file before the copy's row is committed.

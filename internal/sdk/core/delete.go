@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/parse"
@@ -77,26 +76,11 @@ func (c *Client) deleteAll(
 }
 
 // DeleteNewestFirst removes the items of [Client.ListInWriteOrder], and calls deleted with each that still existed.
+// It deletes the items of a wave concurrently, so the caller must not omit or reorder any.
 //
 // It never leaves the origin with a completion marker that lacks the files written before it. It therefore
-// stops with [kvd.ErrConflict] at a key that has changed since the listing, which may be such a marker.
+// stops with [kvd.ErrConflict] at a key that has changed since the listing, which may be such a marker. Other
+// keys of the same wave may be deleted by then.
 func (c *Client) DeleteNewestFirst(ctx context.Context, items []kvd.Item, deleted func(kvd.Item)) error {
-	for _, it := range slices.Backward(items) {
-		switch _, err := c.Delete(ctx, it.Key, IfUnchanged(it.Version)); {
-		case err == nil:
-			deleted(it)
-		case isAbsent(err):
-		case errors.Is(err, kvd.ErrConflict):
-			return fmt.Errorf("%q was written meanwhile; stop its writer, and try again: %w", it.Key, err)
-		default:
-			return fmt.Errorf("%q: %w", it.Key, err)
-		}
-	}
-	return nil
-}
-
-// isAbsent reports whether a delete, with or without a condition, has failed because its key does not exist.
-func isAbsent(err error) bool {
-	conflict, ok := errors.AsType[*kvd.ConflictError](err)
-	return errors.Is(err, kvd.ErrNotFound) || (ok && conflict.Current == 0)
+	return c.objects.DeleteNewestFirst(ctx, c.prefix, items, deleted)
 }

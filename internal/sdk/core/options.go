@@ -51,6 +51,7 @@ type WriteOption struct {
 	ifSourceVersion uint64
 	reservation     *lock.Reservation
 	orderedByCommit bool
+	group           *WriteGroup
 	expectedSize    int64
 	rewindable      bool
 }
@@ -65,6 +66,7 @@ func copyOptions(opts []WriteOption) object.CopyOptions {
 		o.IfSourceVersion = cmp.Or(p.ifSourceVersion, o.IfSourceVersion)
 		o.Reservation = cmp.Or(p.reservation, o.Reservation)
 		o.OrderedByCommit = o.OrderedByCommit || p.orderedByCommit
+		o.Group = cmp.Or(p.group, o.Group)
 		o.ExpectedSize = cmp.Or(p.expectedSize, o.ExpectedSize)
 		o.Rewindable = o.Rewindable || p.rewindable
 		o.Log = cmp.Or(p.log, o.Log)

@@ -46,7 +46,8 @@ func (c *Client) Timeline() kvd.Timeline {
 //
 // Objects of which the cluster has no record are placed by their time in the origin, and the write IDs in
 // kvd's metadata break ties. Another program's objects have no such IDs. Items whose order remains unknown
-// have the same [kvd.Item.WriteOrder], which here counts from 1.
+// have the same [kvd.Item.WriteOrder], which here counts from 1. So do the items of a wave, which a cluster has
+// recorded as written concurrently.
 //
 // If include is not nil, it selects the keys to return. ListInWriteOrder also describes the names under
 // prefix that the listing omits, which a copy would leave behind.
@@ -59,16 +60,32 @@ func (c *Client) ListInWriteOrder(
 		Consistency: c.objects.DefaultConsistency(),
 		Skipped:     &skipped,
 	}
-	items, err := c.objects.ListInWriteOrder(ctx, query, func(key []byte) bool {
+	ordered, err := c.objects.ListInWriteOrder(ctx, query, func(key []byte) bool {
 		return include == nil || include(key[len(c.prefix):])
 	})
-	return c.itemsOf(items), skipped, err
+	items := convert(ordered, func(it object.OrderedItem) kvd.Item {
+		item := c.itemOf(it.Item)
+		item.JoinsWave = it.JoinsWave
+		return item
+	})
+	isOwnMarker := func(it kvd.Item) bool { return len(it.Key) == 0 } // of the Client's prefix
+	return slices.DeleteFunc(items, isOwnMarker), skipped, err
 }
 
 // OrderedByCommit makes a large new value reach the origin after all changes that precede its commit, and not
 // only those that precede its [Writer]. A front end that defers commits needs it, because its program
 // may open a completion marker when the data is closed, but not yet committed.
 func OrderedByCommit() WriteOption { return WriteOption{orderedByCommit: true} }
+
+// A WriteGroup is the puts of one bulk operation, which may reach the origin in any order. They still follow
+// all changes that were acknowledged before the first of them began.
+type WriteGroup = object.WriteGroup
+
+// NewWriteGroup returns a group without puts.
+func NewWriteGroup() *WriteGroup { return object.NewWriteGroup() }
+
+// InGroup makes a put a member of g. All members must be written through one Client.
+func InGroup(g *WriteGroup) WriteOption { return WriteOption{group: g} }
 
 // A Resolution decides a conflict between a dirty change and the origin.
 type Resolution int

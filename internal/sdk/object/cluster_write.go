@@ -58,7 +58,7 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 		return 0, fmt.Errorf("put: %w", err)
 	}
 	changed := ns.trackChange(p.key)
-	resp, err := ns.send(ctx, p, req)
+	resp, err := ns.sendInGroup(ctx, p, req)
 	if touched := p.source != nil && bytes.Equal(p.key, p.sourceKey); !touched {
 		changed(resp)
 	}
@@ -178,10 +178,11 @@ func (ns *Namespace) Reserve(ctx context.Context, key []byte) (*lock.Reservation
 func (d clusterDestination) delete(ctx context.Context, key []byte, opts WriteOptions) (_ uint64, err error) {
 	ns := d.ns
 	req := &kvdv1.DeleteRequest{
-		NamespaceId: ns.Info().ID,
-		Key:         ns.Info().StoredKey(key),
-		Directory:   ns.Info().DirectoryOf(key),
-		Timeline:    ns.Info().Timeline,
+		NamespaceId:  ns.Info().ID,
+		Key:          ns.Info().StoredKey(key),
+		Directory:    ns.Info().DirectoryOf(key),
+		Timeline:     ns.Info().Timeline,
+		OrderedAfter: opts.orderedAfter,
 	}
 	req.Precondition, err = ns.withUnwrittenVersion(ctx, key, &opts)
 	if err != nil {

@@ -214,13 +214,13 @@ func (f *directFinder) item(obj origin.Object) Item {
 }
 
 // writeIDs implements writeIDFinder.
-func (f *directFinder) writeIDs(ctx context.Context, keys [][]byte) ([]string, error) {
-	ids := make([]string, len(keys))
+func (f *directFinder) writeIDs(ctx context.Context, keys [][]byte) ([]keyWriteIDs, error) {
+	ids := make([]keyWriteIDs, len(keys))
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(parallelWriteIDs)
 	for i, key := range keys {
 		g.Go(func() (err error) {
-			ids[i], err = f.origin.WriteID(ctx, string(key))
+			ids[i].stored, err = f.origin.WriteID(ctx, string(key))
 			if errors.Is(err, origin.ErrNotFound) {
 				return nil
 			}

@@ -36,15 +36,27 @@ const parallelWriteIDs = 32
 
 // A writeIDFinder is the finder of a namespace whose objects kvd may have written.
 type writeIDFinder interface {
-	// writeIDs returns the origin.Write.ID of each key's object. An ID is empty if there is no object,
-	// or if kvd did not write the object.
-	writeIDs(ctx context.Context, keys [][]byte) ([]string, error)
+	writeIDs(ctx context.Context, keys [][]byte) ([]keyWriteIDs, error)
+}
+
+// keyWriteIDs has the values of origin.Write.ID for one key.
+type keyWriteIDs struct {
+	stored string // empty if the origin has no object, or if kvd did not write the object
+	queued string // of the newest change that awaits upload, if any
+}
+
+// An OrderedItem is an item of ListInWriteOrder.
+type OrderedItem struct {
+	Item
+	JoinsWave bool // see kvd.Item
 }
 
 // ListInWriteOrder returns the items that q selects and include accepts, from the oldest to the
-// newest. It sets each item's WriteOrder to its rank. Items whose relative order is unknown get the
-// same rank.
-func (ns *Namespace) ListInWriteOrder(ctx context.Context, q Query, include func(key []byte) bool) ([]Item, error) {
+// newest. It sets each item's WriteOrder to its rank. Items get the same rank if they are in one
+// wave (waves.go), or if their relative order is unknown.
+func (ns *Namespace) ListInWriteOrder(
+	ctx context.Context, q Query, include func(key []byte) bool,
+) ([]OrderedItem, error) {
 	var writes []writtenItem
 	for page, err := range ns.List(ctx, q) {
 		if err != nil {
@@ -56,23 +68,33 @@ func (ns *Namespace) ListInWriteOrder(ctx context.Context, q Query, include func
 			}
 		}
 	}
-	if finder, ok := ns.finder.(writeIDFinder); ok {
-		if err := breakTies(ctx, writes, finder); err != nil {
+	if finder, ok := ns.finder.(writeIDFinder); ok && len(writes) > 1 {
+		if err := ns.readWriteIDs(ctx, writes, finder); err != nil {
 			return nil, err
 		}
 	}
 	followLog(writes)
 	slices.SortStableFunc(writes, compareWrites)
-	items := make([]Item, len(writes))
+	return rank(writes), nil
+}
+
+// rank returns the items of sorted writes, with their ranks and waves.
+func rank(writes []writtenItem) []OrderedItem {
+	items := make([]OrderedItem, len(writes))
 	var order uint64
+	var current wave
 	for i, w := range writes {
-		if i == 0 || compareWrites(writes[i-1], w) != 0 {
+		joins := current.join(w.span)
+		if !joins {
+			current = newWave(w.span)
+		}
+		if i == 0 || (!joins && compareWrites(writes[i-1], w) != 0) {
 			order++
 		}
-		items[i] = w.Item
+		items[i] = OrderedItem{Item: w.Item, JoinsWave: joins}
 		items[i].WriteOrder = order
 	}
-	return items, nil
+	return items
 }
 
 // A writePosition orders the objects of an origin. The fields after originTime come from the
@@ -98,6 +120,7 @@ func (p writePosition) compare(other writePosition) int {
 type writtenItem struct {
 	Item
 	position writePosition
+	span     origin.WriteSpan // zero if it is unknown
 }
 
 func newWrittenItem(item Item) writtenItem {
@@ -117,23 +140,17 @@ func compareWrites(a, b writtenItem) int {
 	return cmp.Or(a.position.compare(b.position), cmp.Compare(a.WriteOrder, b.WriteOrder))
 }
 
-// breakTies completes the positions of objects that have the same time in the origin, unless all of
-// them have records. Listings do not include write IDs, so each object costs a request to the origin.
-func breakTies(ctx context.Context, writes []writtenItem, finder writeIDFinder) error {
+// readWriteIDs completes the writes with what their IDs say. Listings do not include write IDs, so each
+// object costs a request to the origin.
+func (ns *Namespace) readWriteIDs(ctx context.Context, writes []writtenItem, finder writeIDFinder) error {
+	keys := make([][]byte, len(writes))
 	counts := map[int64]int{}
 	lacksRecord := map[int64]bool{}
-	for _, w := range writes {
+	for i, w := range writes {
+		keys[i] = w.Key
 		counts[w.position.originTime]++
 		if !w.hasRecord() {
 			lacksRecord[w.position.originTime] = true
-		}
-	}
-	var keys [][]byte
-	var positions []*writePosition
-	for i, w := range writes {
-		if counts[w.position.originTime] > 1 && lacksRecord[w.position.originTime] {
-			keys = append(keys, w.Key)
-			positions = append(positions, &writes[i].position)
 		}
 	}
 	ids, err := finder.writeIDs(ctx, keys)
@@ -141,12 +158,31 @@ func breakTies(ctx context.Context, writes []writtenItem, finder writeIDFinder) 
 		return err
 	}
 	for i, id := range ids {
-		positions[i].writeTime = origin.WriteTime(id)
-		if uploaded, ok := origin.ParseClusterWriteID(id); ok {
-			positions[i].version = uploaded.Version
+		w := &writes[i]
+		w.span = w.findSpan(id, ns.Info().Origin+string(w.Key))
+		// The ID breaks a tie between objects with the same time in the origin, unless all of them have records.
+		if counts[w.position.originTime] > 1 && lacksRecord[w.position.originTime] {
+			w.position.writeTime = origin.WriteTime(id.stored)
+			if uploaded, ok := origin.ParseClusterWriteID(id.stored); ok {
+				w.position.version = uploaded.Version
+			}
 		}
 	}
 	return nil
+}
+
+// findSpan returns the span of the listed write. It returns the zero span if the write has none, or if the IDs
+// are known to belong to another write of the key.
+func (w writtenItem) findSpan(ids keyWriteIDs, url string) origin.WriteSpan {
+	span, _ := origin.ParseWriteSpan(cmp.Or(ids.queued, ids.stored), url)
+	isListed := ids.queued == ""
+	if w.hasRecord() {
+		isListed = span.Committed == w.WriteOrder
+	}
+	if !isListed {
+		return origin.WriteSpan{}
+	}
+	return span
 }
 
 // followLog performs step 3. It reorders writes.
@@ -162,14 +198,14 @@ func followLog(writes []writtenItem) {
 
 // writeIDs implements writeIDFinder. It asks the leader of the upload queue. A client that does not
 // write gets empty IDs, because its namespace may have no queue.
-func (f *liveFinder) writeIDs(ctx context.Context, keys [][]byte) ([]string, error) {
+func (f *liveFinder) writeIDs(ctx context.Context, keys [][]byte) ([]keyWriteIDs, error) {
 	namespace := f.cluster.Namespace()
 	if !namespace.WritesBack {
-		return make([]string, len(keys)), nil
+		return make([]keyWriteIDs, len(keys)), nil
 	}
 	_, shard := namespace.HashKey(layout.WatermarkKey(namespace.ID))
 	call := session.LeaderCall{Cluster: f.cluster, Shard: shard, Op: "read the order of writes", Bulk: true}
-	var ids []string
+	var ids []keyWriteIDs
 	for batch := range slices.Chunk(keys, layout.MaxCacheBatch) {
 		req := &kvdv1.GetWriteIDsRequest{NamespaceId: namespace.ID, Keys: batch}
 		err := call.Run(ctx, func(ctx context.Context, _ *session.Node, r *conn.Remote) error {
@@ -180,8 +216,10 @@ func (f *liveFinder) writeIDs(ctx context.Context, keys [][]byte) ([]string, err
 			if len(resp.GetWriteIds()) != len(batch) {
 				return fmt.Errorf("%w: %s has not answered for each key", kvd.ErrIncompatible, r.Addr)
 			}
-			for _, id := range resp.GetWriteIds() {
-				ids = append(ids, string(id))
+			queued := make([][]byte, len(batch))
+			copy(queued, resp.GetQueuedIds())
+			for i, stored := range resp.GetWriteIds() {
+				ids = append(ids, keyWriteIDs{stored: string(stored), queued: string(queued[i])})
 			}
 			return nil
 		})

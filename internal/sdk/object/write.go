@@ -68,11 +68,13 @@ type WriteOptions struct {
 	// Reservation, if set, is that of the key. It requires IfAbsent.
 	Reservation *lock.Reservation
 
+	Group           *WriteGroup // may be nil
 	OrderedByCommit bool
 	ExpectedSize    int64
 	Rewindable      bool
 
-	expires time.Time // inherited from an existing value; replaces TTL
+	expires      time.Time // inherited from an existing value; replaces TTL
+	orderedAfter uint64    // see kvdv1.DeleteRequest.OrderedAfter
 }
 
 // check returns kvd.ErrInvalid if the options cannot be used for any write.
@@ -213,6 +215,9 @@ func (ns *Namespace) immutable() bool { return ns.Info().Immutable }
 func (ns *Namespace) PutMany(ctx context.Context, entries []kvd.Entry, opts WriteOptions) []kvd.WriteResult {
 	if d, ok := ns.destination.(evictableDestination); ok {
 		return d.putMany(ctx, entries, opts)
+	}
+	if ns.hasQueue() {
+		opts.Group = NewWriteGroup()
 	}
 	list := &write.List{Entries: entries, Template: ns.putTemplate(ctx, &opts, nil)}
 	list.Write = func(i int) (uint64, error) {

@@ -164,15 +164,14 @@ func (o observedObject) isFromLaterChange() bool {
 	return related && order > 0
 }
 
-// formatWriteID returns the write ID that is stored with the object of a change.
-func formatWriteID(scope layout.CacheScope, c *kvdv1.Change) string {
-	id := origin.ClusterWriteID{
+// writeIDOf returns the ID of a change's write.
+func writeIDOf(scope layout.CacheScope, c *kvdv1.Change) origin.ClusterWriteID {
+	return origin.ClusterWriteID{
 		Tag:        keyTag(scope, c.Key),
 		Generation: c.Generation,
 		Version:    c.Version,
 		UnixMs:     c.UnixMs,
 	}
-	return id.String()
 }
 
 // relatedWrite reports whether this cluster, a predecessor or a successor uploaded the origin's

@@ -47,6 +47,8 @@
 //   - order.go: which changes wait for which, and logs, whose uploads are deferred.
 //   - dispatch.go: which changes have tasks.
 //   - task.go: late requests, which the origin applies after their sender has given up.
+//   - lookahead.go: inspecting the key of a delete while the previous delete is in flight.
+//   - spans.go: recording which writes were concurrent.
 //   - conflict.go: objects that another program has changed.
 //   - precedence.go: objects that kvd has written without this cluster.
 //   - senders.go: which node sends each part of a large value.

@@ -506,7 +506,7 @@ func (n *node) publish(
 		return false, n.change(w, "") // which changes nothing, but tells onChange
 	case err != nil && !gone:
 		return false, err
-	case writeID == w.ID:
+	case origin.SameWrite(writeID, w.ID):
 		return false, nil
 	}
 	if err := w.Approve(current, writeID); err != nil {

@@ -19,7 +19,8 @@ import (
 // rank. Uploading all at once could make a completion marker visible before the files, or delete
 // the old checkpoint before the new one is complete. So a change waits for the changes of its job
 // that its writer could have seen acknowledged. When a write arrives, the leader notes its commit
-// index, which becomes Change.After. Each change has a turn in an order, and waits for:
+// index, which becomes Change.After. The writes of one bulk operation can name a lower index (see
+// DeleteRequest.ordered_after). Each change has a turn in an order, and waits for:
 //
 //   - the earlier changes of its own key and of the key that it was copied from, and any pending
 //     server-side copy of the object that it replaces (awaitKeys);
@@ -84,21 +85,27 @@ type turn struct {
 	// because a flush is waiting.
 	expedited syncutil.Signal
 	done      chan struct{} // closed when the change has left the queue
+
+	// beginPublishing closes publishing, when the change no longer waits for others.
+	publishing      chan struct{}
+	beginPublishing func()
 }
 
 // add gives a queued change its turn. Its predecessors must have been added already, or it would not
 // wait for them.
 func (o *order) add(c *kvdv1.Change) *turn {
 	t := &turn{
-		order:     o,
-		queued:    c,
-		index:     c.Index,
-		storedKey: c.Key,
-		directory: string(c.Directory),
-		isLog:     c.Log,
-		expedited: syncutil.NewSignal(),
-		done:      make(chan struct{}),
+		order:      o,
+		queued:     c,
+		index:      c.Index,
+		storedKey:  c.Key,
+		directory:  string(c.Directory),
+		isLog:      c.Log,
+		expedited:  syncutil.NewSignal(),
+		done:       make(chan struct{}),
+		publishing: make(chan struct{}),
 	}
+	t.beginPublishing = sync.OnceFunc(func() { close(t.publishing) })
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.turns == nil {

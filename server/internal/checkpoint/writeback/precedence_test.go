@@ -18,7 +18,7 @@ func directMultipartID(began time.Time) string { return directID(began) + "-star
 
 func otherClusterID(at time.Time) string {
 	change := &kvdv1.Change{Key: written("k"), UnixMs: at.UnixMilli()}
-	return formatWriteID(layout.CacheScope{Seed: 2, Namespace: 1}, change)
+	return writeIDOf(layout.CacheScope{Seed: 2, Namespace: 1}, change).String()
 }
 
 // otherWriter writes "theirs" to the key "k" in the origin, as another kvd writer would.
@@ -98,7 +98,7 @@ func TestWriteOfAnotherNamespace(t *testing.T) {
 			inWorld(t, func(w *world) {
 				other := layout.CacheScope{Seed: 1, Namespace: 2}
 				change := &kvdv1.Change{Key: written("k"), UnixMs: time.Now().Add(test.accepted).UnixMilli()}
-				w.otherWriter(formatWriteID(other, change))
+				w.otherWriter(writeIDOf(other, change).String())
 				w.put("k", "ours")
 				w.elect()
 				w.settle()

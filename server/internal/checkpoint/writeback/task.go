@@ -62,6 +62,7 @@ type task struct {
 	*turn
 	queue            fsm.Queue
 	originClock      *originClock
+	spans            *spanRecorder
 	uploadTimes      *gencache.Cache[uint64, time.Time]
 	serverSideCopies *semaphore.Weighted
 	sharedParts      chan struct{}
@@ -74,17 +75,19 @@ type task struct {
 	cancel  context.CancelFunc
 	stopped chan struct{}
 
-	// Only the goroutine that executes task.run uses these five fields. change is what the task
+	// Only the goroutine that executes task.run uses these six fields. change is what the task
 	// applies. Until freeze is called, a newer write of the key can replace its value.
-	change  *kvdv1.Change
-	upload  origin.Upload // the multipart upload; it has no ID until this task has recorded or resumed one
-	parts   []origin.Part // the upload's parts; a part without a tag has not been sent yet
-	resumed bool          // whether an earlier task has created the upload
-	alone   bool          // whether the cluster had only one node when the task began
+	change     *kvdv1.Change
+	upload     origin.Upload      // the multipart upload; it has no ID until this task has recorded or resumed one
+	parts      []origin.Part      // the upload's parts; a part without a tag has not been sent yet
+	resumed    bool               // whether an earlier task has created the upload
+	alone      bool               // whether the cluster had only one node when the task began
+	inspection *origin.Inspection // made by inspectAhead, until the first attempt
 
 	sent       atomic.Int64 // the number of bytes that the origin has received as parts
 	failure    atomic.Pointer[failure]
 	cannotCopy atomic.Bool // whether a server-side copy of the value has failed
+	isNew      atomic.Bool // whether checkNew has found that the origin lacks the key
 	// unsettledUntil is when checkLateRequests expects to let the change proceed, or nil.
 	unsettledUntil atomic.Pointer[time.Time]
 }
@@ -123,6 +126,7 @@ func (t *task) run(ctx context.Context) bool {
 	// the queued value, which saves an upload. A file that may be large and new waits only in
 	// awaitTurn.
 	ahead := t.multipart() && !t.isLog
+	t.inspectAhead(ctx)
 	if !ahead && t.change.Opened == 0 && !t.order.awaitEarlier(ctx, t.change) {
 		return false
 	}
@@ -134,6 +138,9 @@ func (t *task) run(ctx context.Context) bool {
 		// upload.
 		return true
 	}
+	if !t.retry(ctx, t.checkNew) {
+		return false
+	}
 	t.resumeUpload()
 	if t.multipart() && !t.retry(ctx, t.prepare) {
 		return false
@@ -142,7 +149,11 @@ func (t *task) run(ctx context.Context) bool {
 	// reach the origin after everything that was committed before it arrived, which may be more
 	// than the original write had to wait for. The task therefore always waits at this point, even
 	// if it has already waited before t.freeze.
-	return t.awaitTurn(ctx) && t.retry(ctx, t.publish)
+	if !t.awaitTurn(ctx) {
+		return false
+	}
+	t.beginPublishing()
+	return t.retry(ctx, t.publish)
 }
 
 // reload reads the task's entry in the upload queue into t.change again. It sets t.change to nil if
@@ -279,7 +290,7 @@ func (t *task) completedVersion(ctx context.Context) (version string, err error)
 		return "", nil
 	}
 	current, writeID, err := inspect(ctx, t.origin, t.key())
-	if writeID != t.write().ID {
+	if !origin.SameWrite(writeID, t.write().ID) {
 		return "", err
 	}
 	return string(current.Version), nil
@@ -305,7 +316,7 @@ func stateOf(obj origin.Object) *kvdv1.OriginState {
 // write returns the key, write ID and attributes with which the queued change is sent to the
 // origin. The caller sets Approve, which decides whether the existing object may be replaced.
 func (t *task) write() origin.Write {
-	id := formatWriteID(t.scope, t.change)
+	id := t.spans.writeID(t.change, t.isNew.Load())
 	attributes := t.attributes()
 	return origin.Write{
 		Key:         t.key(),
@@ -591,17 +602,9 @@ func (t *task) delete(ctx context.Context) error {
 // and may still take effect in the origin. Such a request could undo this task's change. For a
 // delete, that includes any request of the cluster that this one has taken over from.
 func (t *task) checkLateRequests(ctx context.Context) error {
-	state, err := t.queue.OriginState(t.storedKey)
+	wait, err := t.lateRequestWait(ctx)
 	if err != nil {
 		return err
-	}
-	wait := time.UnixMilli(state.GetUnsettledUntilUnixMs()).Sub(t.clock.Now())
-	if t.change.Delete {
-		inherited, err := t.cluster.DeleteWait(ctx)
-		if err != nil {
-			return err
-		}
-		wait = max(wait, inherited)
 	}
 	if wait <= 0 || chaos.Broken(chaos.LateRequestIgnored) {
 		return nil
@@ -614,6 +617,20 @@ func (t *task) checkLateRequests(ctx context.Context) error {
 	return rpcerr.Detailed(detail,
 		"an earlier request for %q may be in flight, and could undo the next one; waiting another %v for it to expire",
 		t.key(), wait.Round(time.Second))
+}
+
+// lateRequestWait returns how much longer checkLateRequests will fail.
+func (t *task) lateRequestWait(ctx context.Context) (time.Duration, error) {
+	state, err := t.queue.OriginState(t.storedKey)
+	if err != nil {
+		return 0, err
+	}
+	wait := time.UnixMilli(state.GetUnsettledUntilUnixMs()).Sub(t.clock.Now())
+	if !t.change.Delete {
+		return wait, nil
+	}
+	inherited, err := t.cluster.DeleteWait(ctx)
+	return max(wait, inherited), err
 }
 
 // complete completes the change's multipart upload, after sending any missing parts. It sends
@@ -665,7 +682,7 @@ func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 func (t *task) isProbablyNew() bool {
 	known, err := t.queue.OriginState(t.storedKey)
 	absent := err == nil && known != nil && known.Seen == 0 && len(known.Version) == 0
-	return absent && t.change.Attempts == 0 && t.failure.Load() == nil
+	return (absent || t.isNew.Load()) && t.change.Attempts == 0 && t.failure.Load() == nil
 }
 
 func (t *task) readValue(ctx context.Context) ([]byte, error) {
@@ -694,6 +711,8 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 	answered := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_ANSWERED}
 	logged := false
 	w := t.write()
+	w.Inspected = t.inspection
+	t.inspection = nil
 	w.Approve = func(current origin.Object, writeID string) error {
 		if err := t.checkEarlier(t.directory, t.index); err != nil {
 			return err

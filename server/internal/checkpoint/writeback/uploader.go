@@ -146,6 +146,7 @@ type uploader struct {
 	uploaderConfig
 	queue            fsm.Queue
 	originClock      *originClock
+	spans            *spanRecorder
 	serverSideCopies *semaphore.Weighted
 	sharedParts      chan struct{} // a semaphore; see maxSharedParts
 	pauses           chan pause
@@ -171,6 +172,7 @@ func newUploader(cfg uploaderConfig) *uploader {
 		uploaderConfig:   cfg,
 		queue:            cfg.shard.Queue(cfg.scope.Namespace),
 		originClock:      newOriginClock(cfg.clock, cfg.origin.Now),
+		spans:            &spanRecorder{scope: cfg.scope, url: cfg.url, created: cfg.clock.Now()},
 		serverSideCopies: semaphore.NewWeighted(maxServerSideCopies),
 		sharedParts:      make(chan struct{}, maxSharedParts),
 		pauses:           make(chan pause),
@@ -260,6 +262,7 @@ func (u *uploader) newTask(c *kvdv1.Change, turn *turn) *task {
 	return &task{
 		uploaderConfig:   &u.uploaderConfig,
 		originClock:      u.originClock,
+		spans:            u.spans,
 		uploadTimes:      u.uploadTimes,
 		conditionWarning: &u.conditionWarning,
 		turn:             turn,

@@ -281,7 +281,7 @@ func TestLongQueueOverwritesWhatWasThere(t *testing.T) {
 func TestRecoveredQueueKeepsLaterUploads(t *testing.T) {
 	inWorld(t, func(w *world) {
 		later := &kvdv1.Change{Key: written("k"), Version: w.put("k", "old") + 1} // from a clock that is behind
-		w.objects["k"] = object{contents: "new", writeID: formatWriteID(layout.CacheScope{Seed: 1, Namespace: 1}, later)}
+		w.objects["k"] = object{contents: "new", writeID: writeIDOf(layout.CacheScope{Seed: 1, Namespace: 1}, later).String()}
 		w.elect()
 		w.settle()
 		require.Equal(w.t, map[string]string{"k": "new"}, w.contents())

@@ -55,21 +55,10 @@ func (c *Client) RunUpgrade(ctx context.Context) {
 // Upgrade allows all of this build's log entries, or returns an error that names a server which may be
 // unable to apply them. This node must lead the meta group.
 func (c *Client) Upgrade(ctx context.Context) error {
-	op := &kvdv1.UpgradeOp{}
-	for id, hello := range c.HelloAll(ctx) {
-		if IsCache(c.Registry.Find(id)) {
-			continue
-		}
-		// Even after the format has been raised, an operator may have returned a server to the old version.
-		if hello.GetSelf().GetEntryFormat() < compat.EntryFormat {
-			return errNotUpgraded(id)
-		}
-		op.Servers = append(op.Servers, id)
+	op, err := c.askServers(ctx)
+	if err != nil || c.EntryFormat() >= compat.EntryFormat {
+		return err
 	}
-	if c.EntryFormat() >= compat.EntryFormat {
-		return nil
-	}
-	slices.Sort(op.Servers)
 	if id, found := c.Registry.unlistedServer(op); found {
 		return errNotUpgraded(id)
 	}
@@ -84,6 +73,37 @@ func (c *Client) Upgrade(ctx context.Context) error {
 	}
 	c.Logger.Info("all servers apply the newest format of log entries", "format", compat.EntryFormat)
 	return nil
+}
+
+// AllUpgraded reports whether every server is known to apply this build's log entries. Unlike Upgrade, it works
+// on any node and records nothing, so a server may still return to an older version.
+func (c *Client) AllUpgraded(ctx context.Context) bool {
+	if c.EntryFormat() >= compat.EntryFormat {
+		return true
+	}
+	op, err := c.askServers(ctx)
+	if err != nil {
+		return false
+	}
+	_, found := c.Registry.unlistedServer(op)
+	return !found
+}
+
+// askServers returns an op that lists the servers which answer, or an error if one of them has an older format.
+func (c *Client) askServers(ctx context.Context) (*kvdv1.UpgradeOp, error) {
+	op := &kvdv1.UpgradeOp{}
+	for id, hello := range c.HelloAll(ctx) {
+		if IsCache(c.Registry.Find(id)) {
+			continue
+		}
+		// Even after the format has been raised, an operator may have returned a server to the old version.
+		if hello.GetSelf().GetEntryFormat() < compat.EntryFormat {
+			return nil, errNotUpgraded(id)
+		}
+		op.Servers = append(op.Servers, id)
+	}
+	slices.Sort(op.Servers)
+	return op, nil
 }
 
 func errNotUpgraded(id uint64) error {

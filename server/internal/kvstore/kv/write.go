@@ -146,7 +146,7 @@ func (s *Service) checkPut(
 		}
 		op.Hierarchical = origin.IsHierarchical(ns.GetOrigin())
 		op.Generation = s.cfg.Permits.Generation()
-		op.Arrival = s.arrival(op.GetKey())
+		op.Arrival = limitArrival(s.arrival(op.GetKey()), req.GetOrderedAfter())
 		op.Directory = req.GetDirectory()
 		op.SourceKey = req.GetSourceKey()
 		op.Log = req.GetLog()
@@ -156,6 +156,14 @@ func (s *Service) checkPut(
 		return ns, op, s.checkWriteBackPut(ns, op)
 	}
 	return ns, op, nil
+}
+
+// limitArrival applies the ordered_after of a request to its arrival, which may be nil.
+func limitArrival(arrival *kvdv1.Arrival, orderedAfter uint64) *kvdv1.Arrival {
+	if arrival != nil && orderedAfter != 0 {
+		arrival.Commit = min(arrival.Commit, orderedAfter)
+	}
+	return arrival
 }
 
 // newPutOp validates the options of a put, and returns a PutOp that has them, but no key or value.
@@ -277,7 +285,7 @@ func (s *Service) checkDelete(
 			return nil, nil, err
 		}
 		op.Generation = s.cfg.Permits.Generation()
-		op.Arrival = s.arrival(op.GetKey())
+		op.Arrival = limitArrival(s.arrival(op.GetKey()), req.GetOrderedAfter())
 		op.Directory = req.GetDirectory()
 	}
 	return ns, cmd, nil

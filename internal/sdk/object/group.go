@@ -1,0 +1,46 @@
+package object
+
+import (
+	"context"
+	"sync/atomic"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+)
+
+// A WriteGroup makes the puts of one bulk operation concurrent in the upload queue. The queue normally orders a
+// put after all changes that were committed before it arrived. That includes earlier puts of the same
+// operation, so a thousand small files would reach the origin in a long chain, and be deleted in as many waves.
+//
+// A group therefore commits one put alone. Its other puts follow only the changes that precede that put, which
+// include all changes that were acknowledged before the operation began.
+type WriteGroup struct {
+	begun     atomic.Bool
+	firstDone chan struct{}
+	after     atomic.Uint64 // zero until a put has succeeded
+}
+
+// NewWriteGroup returns a group without puts.
+func NewWriteGroup() *WriteGroup { return &WriteGroup{firstDone: make(chan struct{})} }
+
+// sendInGroup is like send for a put that may belong to a group.
+func (ns *Namespace) sendInGroup(ctx context.Context, p *put, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
+	g := p.Group
+	// The put of an immutable key can return the version of a much older write, which would be too low.
+	if g == nil || !ns.hasQueue() || ns.immutable() {
+		return ns.send(ctx, p, req)
+	}
+	if g.begun.CompareAndSwap(false, true) {
+		defer close(g.firstDone)
+	} else {
+		select {
+		case <-g.firstDone:
+		case <-ctx.Done(): // send returns the error
+		}
+	}
+	req.OrderedAfter = g.after.Load()
+	resp, err := ns.send(ctx, p, req)
+	if resp.GetOutcome() == kvdv1.WriteOutcome_WRITE_OUTCOME_APPLIED {
+		g.after.CompareAndSwap(0, resp.GetVersion()-1)
+	}
+	return resp, err
+}

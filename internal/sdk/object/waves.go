@@ -1,0 +1,152 @@
+package object
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/origin"
+)
+
+// # Waves
+//
+// Any file may be the completion marker of the files that were acknowledged before it began, so it must leave
+// the origin before them. Files that were written concurrently cannot depend on each other in that way. We call
+// such a group a wave. For example, the shards of 256 ranks form a few waves, and their marker forms another.
+//
+//  1. A cluster stores a span with each object, which has the log indexes at which the write began and was
+//     committed (see package writeback). Times, names and sizes say nothing about concurrency.
+//  2. ListInWriteOrder goes through the files from the oldest. A file joins the current wave if its span overlaps
+//     the spans of all files in that wave. Any other file, with or without a span, begins a new wave. A wave
+//     thus only joins neighbors in the order of writes.
+//  3. DeleteNewestFirst deletes the files of the newest wave concurrently, and then goes on to the previous
+//     wave. If any delete fails, no further wave begins.
+//
+// The upload queue orders a delete after all changes that were acknowledged before the delete arrived, which
+// would divide a large wave again. Each delete therefore names the version after which it is ordered. That is
+// the newest delete of the wave before, so a wave takes one step through the queue.
+
+// parallelDeletes is the number of deletes that a wave has in flight to a cluster.
+const parallelDeletes = 256
+
+// A wave summarizes the spans of some concurrent writes. The zero value accepts no further write.
+type wave struct {
+	log                       uint64
+	lastBegan, firstCommitted uint64
+}
+
+func newWave(span origin.WriteSpan) wave {
+	return wave{log: span.Log, lastBegan: span.Began, firstCommitted: span.Committed}
+}
+
+// join adds a write to the wave if it is concurrent with all others, and reports whether it is. The zero span
+// is concurrent with nothing.
+func (w *wave) join(span origin.WriteSpan) bool {
+	lastBegan := max(w.lastBegan, span.Began)
+	firstCommitted := min(w.firstCommitted, span.Committed)
+	if span.Log != w.log || firstCommitted <= lastBegan {
+		return false
+	}
+	w.lastBegan = lastBegan
+	w.firstCommitted = firstCommitted
+	return true
+}
+
+// DeleteNewestFirst deletes the listed versions of some items of ListInWriteOrder, whose keys are relative to
+// prefix. It calls deleted, never concurrently, with each item that still existed.
+func (ns *Namespace) DeleteNewestFirst(
+	ctx context.Context, prefix []byte, items []kvd.Item, deleted func(kvd.Item),
+) error {
+	d := waveDeleter{ns: ns, prefix: prefix, deleted: deleted}
+	for len(items) > 0 {
+		start := len(items) - 1
+		for start > 0 && (items[start].JoinsWave || chaos.Broken(chaos.DeleteAllAtOnce)) {
+			start--
+		}
+		if err := d.deleteWave(ctx, items[start:]); err != nil {
+			return err
+		}
+		items = items[:start]
+	}
+	return nil
+}
+
+// A waveDeleter deletes one wave after the other.
+type waveDeleter struct {
+	ns      *Namespace
+	prefix  []byte
+	deleted func(kvd.Item)
+	// after is a version up to which the upload queue has all changes that must precede the next wave. It is
+	// zero if no such version is known.
+	after uint64
+}
+
+func (d *waveDeleter) deleteWave(ctx context.Context, items []kvd.Item) error {
+	var (
+		mu        sync.Mutex
+		newest    uint64 // the highest version of the wave's deletes
+		anyAbsent bool
+	)
+	remove := func(it kvd.Item, after uint64) error {
+		opts := WriteOptions{IfVersion: it.Version, orderedAfter: after}
+		version, err := d.ns.Delete(ctx, slices.Concat(d.prefix, it.Key), opts)
+		mu.Lock()
+		defer mu.Unlock()
+		switch {
+		case err == nil:
+			newest = max(newest, version)
+			d.deleted(it)
+		case isAbsent(err):
+			anyAbsent = true
+		case errors.Is(err, kvd.ErrConflict):
+			return fmt.Errorf("%q was written meanwhile; stop its writer, and try again: %w", it.Key, err)
+		default:
+			return fmt.Errorf("%q: %w", it.Key, err)
+		}
+		return nil
+	}
+	// A delete that names no version is ordered by its arrival. The rest of its wave can then follow the
+	// changes just before it.
+	for d.after == 0 && len(items) > 0 && d.ns.hasQueue() {
+		last := len(items) - 1
+		if err := remove(items[last], 0); err != nil {
+			return err
+		}
+		items = items[:last]
+		d.after = max(newest, 1) - 1
+	}
+	// A failure lets the deletes in flight finish, so that the caller learns their outcomes.
+	deletes, failed := errgroup.WithContext(context.Background())
+	deletes.SetLimit(parallelDeletes)
+	if !d.ns.hasQueue() {
+		deletes.SetLimit(maxDirectRequests)
+	}
+	for _, it := range slices.Backward(items) {
+		deletes.Go(func() error {
+			if failed.Err() != nil {
+				return nil
+			}
+			return remove(it, d.after)
+		})
+	}
+	err := deletes.Wait()
+	d.after = newest
+	if anyAbsent {
+		// Another client has deleted a key, which may be a marker. That delete may still be queued, and its
+		// version is unknown.
+		d.after = 0
+	}
+	return err
+}
+
+// isAbsent reports whether a delete, with or without a condition, has failed because its key does not exist.
+func isAbsent(err error) bool {
+	conflict, ok := errors.AsType[*kvd.ConflictError](err)
+	return errors.Is(err, kvd.ErrNotFound) || (ok && conflict.Current == 0)
+}
