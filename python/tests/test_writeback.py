@@ -91,25 +91,33 @@ def test_origin_objects_keep_their_attributes(remote, writable_s3, key):
     assert fs.metadata(path) == {"owner": "vision", "stage": "raw"}
 
 
-def test_fsspec_keeps_the_order_of_writes(runs, monkeypatch):
-    fs, root, calls = fsspec.filesystem("kvd"), runs.namespace, []
-    for name in "b", "a", ".metadata":
+def test_fsspec_keeps_the_order_of_writes(runs):
+    fs, root = fsspec.filesystem("kvd"), runs.namespace
+    names = ["b", "a", ".metadata"]
+    for name in names:
+        runs.put(f"tmp/{name}", b"data")
+    fs.mv(f"{root}/tmp", f"{root}/done", recursive=True)
+    files = sorted(runs.list(), key=lambda file: file.version)
+    assert [file.key for file in files] == [f"done/{name}" for name in names]
+    fs.rm(f"{root}/done", recursive=True)
+    assert not any(runs.list())
+
+
+@pytest.mark.parametrize("rewritten", ["1", "done"])
+def test_fsspec_move_stops_at_a_rewritten_file(runs, monkeypatch, rewritten):
+    fs, root, copy = fsspec.filesystem("kvd"), runs.namespace, kvd.Client.copy
+    for name in "0", "1", "done":
         runs.put(f"tmp/{name}", b"data")
 
-    def record(method):
-        def call(client, key, *args, **options):
-            calls.append(key)
-            return method(client, key, *args, **options)
+    def copy_and_rewrite(client, source, *args, **options):
+        copy(client, source, *args, **options)
+        if source == f"tmp/{rewritten}":
+            runs.put(source, b"newer")
 
-        monkeypatch.setattr(kvd.Client, method.__name__, call)
-
-    record(kvd.Client.copy)
-    record(kvd.Client.delete)
-    fs.mv(f"{root}/tmp", f"{root}/done", recursive=True)
-    assert calls == ["tmp/b", "tmp/a", "tmp/.metadata", "tmp/.metadata", "tmp/a", "tmp/b"]
-    fs.rm(f"{root}/done", recursive=True)
-    assert calls[6:] == ["done/.metadata", "done/a", "done/b"]
-    assert not any(runs.list())
+    monkeypatch.setattr(kvd.Client, "copy", copy_and_rewrite)
+    with pytest.raises(kvd.ConflictError, match="written meanwhile"):
+        fs.mv(f"{root}/tmp", f"{root}/final", recursive=True)
+    assert [file.key for file in runs.list("tmp/")] == ["tmp/0", "tmp/1", "tmp/done"]
 
 
 def block(client, file):

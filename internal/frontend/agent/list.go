@@ -5,7 +5,6 @@ package agent
 import (
 	"context"
 	"fmt"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -53,34 +52,6 @@ func (c *conn) list(ctx context.Context) error {
 		dog.paused.Store(false)
 	}
 	c.resp.Result = skippedResult(skipped)
-	return nil
-}
-
-// writeOrder responds with the items of some keys, from the oldest to the newest. The request's fields
-// are a common prefix and the keys, which are separated by zero bytes. No name in an origin has one.
-// The client is about to move or delete them all, so the request fails if a boundary protects any.
-func (c *conn) writeOrder(ctx context.Context) error {
-	wanted := map[string]bool{}
-	for key := range strings.SplitSeq(string(c.req.field(1)), "\x00") {
-		if err := c.client.CheckBoundary([]byte(key)); err != nil {
-			return err
-		}
-		wanted[key] = true
-	}
-	isWanted := func(key []byte) bool { return wanted[string(key)] }
-	items, _, err := c.client.ListInWriteOrder(ctx, c.req.field(0), isWanted)
-	if err != nil {
-		return err
-	}
-	for _, item := range items {
-		c.resp.appendItem(item, nil)
-		if len(c.resp.buf) < partSize {
-			continue
-		}
-		if err := c.sendPart(); err != nil {
-			return err
-		}
-	}
 	return nil
 }
 
@@ -156,6 +127,11 @@ type watchdog struct {
 // watchListing returns a context that ends once neither the watchdog's items nor a job that a call with
 // that context waits for have advanced for one to two times the timeout. The caller must stop the watchdog.
 func watchListing(ctx context.Context, prefix string, timeout time.Duration) (context.Context, *watchdog) {
+	return watch(ctx, "list", prefix, timeout)
+}
+
+// watch is like watchListing for any operation on the keys with a prefix.
+func watch(ctx context.Context, op, prefix string, timeout time.Duration) (context.Context, *watchdog) {
 	w := &watchdog{}
 	w.ctx, w.cancel = context.WithCancelCause(ctx)
 	go func() {
@@ -165,9 +141,9 @@ func watchListing(ctx context.Context, prefix string, timeout time.Duration) (co
 			items := w.items.Load()
 			inOutage := outage.Since(ctx, start) < timeout
 			if items == last && !w.paused.Load() && !inOutage {
-				w.cancel(fmt.Errorf("list %q: %w: no progress for %v; "+
+				w.cancel(fmt.Errorf("%s %q: %w: no progress for %v; "+
 					"kvctl cluster health shows whether a node or the bucket is failing",
-					prefix, context.DeadlineExceeded, timeout))
+					op, prefix, context.DeadlineExceeded, timeout))
 			}
 			last = items
 		}

@@ -726,16 +726,6 @@ class Client:
 
         return itertools.islice(items(), limit)
 
-    def _oldest_first(self, keys: Iterable[Key]) -> Sequence[Info]:
-        """Describe the keys that exist, in the order of their writes."""
-        encoded = [encode_key(key) for key in keys]
-        common = os.path.commonprefix(encoded) or b""  # noqa: RUF071 (not a path)
-        # A bucket refuses a prefix that ends within a character.
-        prefix = common.decode(errors="ignore")
-        fields = [encode_key(prefix), b"\0".join(encoded)]
-        parts = self._pool.stream(Op.WRITE_ORDER, fields, {}, self._scope)
-        return [info for body, _ in parts for info in decode_items(body)]
-
     @overload
     def open(
         self, key: Key, mode: Literal["rb"] = "rb", *, consistency: Consistency | None = None

@@ -45,6 +45,7 @@ from ._fsspec_urls import Roots, is_prefix, is_url, to_path, to_url
 from ._log import log
 from ._threads import thread_pool
 from ._types import Info, write_options
+from ._write_order import delete_newest_first, oldest_first
 
 __all__ = ["KvdFileSystem"]
 
@@ -837,19 +838,18 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
         namespace = self._split(next(iter(targets)))[0]
         with self._resolve(namespace) as (client, _):
             keys = [self._split(source)[1] for source in targets]
-            files = client._oldest_first(keys + [key + "/" for key in keys])
-            copied = []
+            files = oldest_first(client, keys + [key + "/" for key in keys])
+            copied = {}
             for file in files:
                 target = targets[f"{namespace}/{file.key.removesuffix('/')}"]
                 marker = "/" if file.key.endswith("/") else ""
                 # The listing can name another version than the one that a copy reads.
                 version = client.stat(file.key).version
                 client.copy(file.key, self._key(target) + marker, if_source_version=version)
-                copied.append((file.key, version))
+                copied[file.key] = version
                 self._file_created(target)
-            for key, version in reversed(copied):
-                with contextlib.suppress(ConflictError):  # keep a source that was overwritten
-                    client.delete(key, if_version=version)
+            if copied:
+                delete_newest_first(client, list(copied), list(copied.values()))
         self._empty_directories.difference_update(targets)
 
     def _move_file(self, source: str, target: str) -> None:
@@ -916,6 +916,12 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def rm(
         self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None, **_: Any
     ) -> None:
+        """Delete files.
+
+        In a bucket, the newest files go first, so that a completion marker never outlasts its
+        checkpoint. If a file is rewritten during the call, the call raises `ConflictError`, and
+        keeps that file and the older ones. So does `mv`.
+        """
         # An old listing could lack a completion marker, which would then outlast its files.
         self._listings.clear()
         paths = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
@@ -930,8 +936,7 @@ class KvdFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 keys.extend([key + "/" for key in keys])
             with self._resolve(namespace) as (client, _):
                 if client._pool.writes_back and len(keys) > 1:
-                    for file in reversed(client._oldest_first(keys)):
-                        client.delete(file.key)
+                    delete_newest_first(client, keys)
                 else:
                     client.delete_many(keys)
         self._empty_directories.difference_update(paths)

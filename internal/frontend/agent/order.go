@@ -1,0 +1,72 @@
+//go:build linux
+
+package agent
+
+import (
+	"cmp"
+	"context"
+	"strings"
+
+	"github.com/kvd-io/kvd/internal/api/kvd"
+)
+
+// writeOrder responds with the items of some keys, from the oldest to the newest, or deletes them in the reverse
+// order. The request's fields are a common prefix and the keys, which are separated by zero bytes. No name in an
+// origin has one. The client is moving or deleting them all, so the request fails if a boundary protects any.
+func (c *conn) writeOrder(ctx context.Context) error {
+	var args struct {
+		Delete bool
+		// Versions, if set, has the only version of each key that may be deleted, such as the one that a move
+		// has copied.
+		Versions []uint64
+	}
+	if err := c.req.decodeArgs(&args); err != nil {
+		return err
+	}
+	versions := map[string]uint64{} // zero stands for the listed version
+	for i, key := range strings.Split(string(c.req.field(1)), "\x00") {
+		if err := c.client.CheckBoundary([]byte(key)); err != nil {
+			return err
+		}
+		versions[key] = 0
+		if i < len(args.Versions) {
+			versions[key] = args.Versions[i]
+		}
+	}
+	items, _, err := c.client.ListInWriteOrder(ctx, c.req.field(0), func(key []byte) bool {
+		_, wanted := versions[string(key)]
+		return wanted
+	})
+	if err != nil {
+		return err
+	}
+	if args.Delete {
+		return c.deleteNewestFirst(ctx, items, versions)
+	}
+	for _, item := range items {
+		c.resp.appendItem(item, nil)
+		if len(c.resp.buf) < partSize {
+			continue
+		}
+		if err := c.sendPart(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *conn) deleteNewestFirst(ctx context.Context, items []kvd.Item, versions map[string]uint64) error {
+	for i, item := range items {
+		items[i].Version = cmp.Or(versions[string(item.Key)], item.Version)
+	}
+	ctx, dog := watch(ctx, "delete under", string(c.req.field(0)), c.req.timeout)
+	defer dog.stop()
+	err := c.client.DeleteNewestFirst(ctx, items, func(kvd.Item) { dog.items.Add(1) })
+	if dog.items.Load() > 0 {
+		c.resp.Unflushed = c.client.Unflushed()
+	}
+	if err != nil {
+		return dog.explain(err)
+	}
+	return nil
+}
