@@ -126,6 +126,7 @@ var controls = []control{
 	{variant: "siblings-ordered", pkg: "server/internal/checkpoint/writeback", test: "TestDirectoryOrder"},
 	{variant: "new-file-unordered", pkg: "server/internal/checkpoint/writeback", test: "TestDirectoryOrder"},
 	{variant: "overwrite-unordered", pkg: "server/internal/checkpoint/writeback", test: "TestDirectoryOrder"},
+	{variant: "delete-all-at-once", workload: "checkpoint", nemesis: "none", transport: "mixed"},
 	{variant: "file-before-row", sim: true},
 	{variant: "commit-uncovered", sim: true},
 	{variant: "writer-trusted", sim: true},

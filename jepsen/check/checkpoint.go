@@ -39,7 +39,11 @@ func changesOf(ops []*history.Op) changes {
 	if !slices.ContainsFunc(ops, func(op *history.Op) bool { return op.Kind.WritesBack() }) {
 		return all
 	}
+	var singles []*history.Op
 	for _, op := range ops {
+		singles = append(singles, op.SingleKeyOps()...)
+	}
+	for _, op := range singles {
 		if !op.Kind.Writes() || (op.Outcome != history.OK && op.Outcome != history.Unknown) {
 			continue
 		}

@@ -33,9 +33,11 @@ func TestWriteBack(t *testing.T) {
 		return history.Op{Kind: kind, Key: key, Value: value, Version: value}
 	}
 	var complete ops
-	for _, key := range []string{
-		history.ShardKey(step, 0), history.ShardKey(step, 1), history.ShardKey(step, 2), marker, job + history.Latest,
-	} {
+	var keys []string
+	for shard := range history.Shards {
+		keys = append(keys, history.ShardKey(step, shard))
+	}
+	for _, key := range append(keys, marker, job+history.Latest) {
 		complete = append(complete, save(key, 1), arrive(key, 1))
 	}
 	after := func(more ...history.Op) ops { return slices.Concat(complete, more) }
@@ -66,6 +68,10 @@ func TestWriteBack(t *testing.T) {
 		"not listed":         {ops{save(a, 1), survey()}, "listed: false"},
 		"missing shard": {after(erase(history.ShardKey(step, 1)), arrive(history.ShardKey(step, 1), 0)),
 			"without this shard"},
+		"shard erased before its marker": {
+			after(history.Op{Kind: history.EraseStep, Key: step}, arrive(history.ShardKey(step, 1), 0)),
+			"without this shard",
+		},
 		"missing step":   {after(erase(marker), arrive(marker, 0)), "lacks the latest step"},
 		"corrupt object": {ops{{Kind: history.Arrive, Key: a, Corruption: "differs"}}, "corrupted"},
 	} {

@@ -10,7 +10,7 @@ import (
 // these hold the value whose ID is that of the step.
 const (
 	CheckpointPrefix = "runs/"
-	Shards           = 3
+	Shards           = 6
 	Marker           = ".metadata"
 	Latest           = "latest"
 )
@@ -29,3 +29,28 @@ func StepDir(jobDir string, step uint64) string { return fmt.Sprintf("%sstep%06d
 
 // ShardKey returns the key of one of a step's shards.
 func ShardKey(stepDir string, shard int) string { return fmt.Sprint(stepDir, "shard", shard) }
+
+// SingleKeyOps returns an operation on one key for each file that op changes, with the times and outcome of op.
+func (op *Op) SingleKeyOps() []*Op {
+	if !op.Kind.ChangesStep() {
+		return []*Op{op}
+	}
+	var names []string
+	for shard := range Shards {
+		names = append(names, ShardKey("", shard))
+	}
+	if op.Kind != SaveShards {
+		names = append(names, Marker)
+	}
+	var ops []*Op
+	for _, name := range names {
+		single := *op
+		single.Kind = map[Kind]Kind{SaveShards: Save, MoveStep: Move, EraseStep: Erase}[op.Kind]
+		single.Key += name
+		if op.Kind == MoveStep {
+			single.Source += name
+		}
+		ops = append(ops, &single)
+	}
+	return ops
+}

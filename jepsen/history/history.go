@@ -55,6 +55,11 @@ const (
 	Load   Kind = "load"
 	Survey Kind = "survey" // list the Keys with the prefix Key
 	Arrive Kind = "arrive" // recorded by the origin: it now has Got at Key, or nothing if that is 0
+
+	// These change several files of the step's directory Key with one call.
+	SaveShards Kind = "save-shards" // save all shards concurrently
+	MoveStep   Kind = "move-step"   // rename the directory Source, whose files hold Value
+	EraseStep  Kind = "erase-step"
 )
 
 // ComposedPrefix starts the keys whose values are built by Append, Copy and Rename.
@@ -76,8 +81,12 @@ func (k Kind) ReadsFiles() bool { return k == Snapshot || k == Epoch || k == Bro
 
 // WritesBack reports whether the operation concerns a writable cache namespace or its origin.
 func (k Kind) WritesBack() bool {
-	return k == Save || k == Move || k == Erase || k == Flush || k == Load || k == Survey || k == Arrive
+	return k == Save || k == Move || k == Erase || k == Flush || k == Load || k == Survey || k == Arrive ||
+		k.ChangesStep()
 }
+
+// ChangesStep reports whether the operation changes several files of a checkpoint.
+func (k Kind) ChangesStep() bool { return k == SaveShards || k == MoveStep || k == EraseStep }
 
 // Coordinates reports whether the operation concerns a counter or a leased lock.
 func (k Kind) Coordinates() bool { return k == Increment || k == Count || k == Wait || k == Lock }
@@ -85,7 +94,7 @@ func (k Kind) Coordinates() bool { return k == Increment || k == Count || k == W
 // Writes reports whether the operation can modify a replicated key.
 func (k Kind) Writes() bool {
 	return k.Stores() || k == Del || k == Drop || k == Save || k == Move || k == Erase || k == Increment ||
-		k.WritesMany()
+		k.WritesMany() || k.ChangesStep()
 }
 
 // WritesMany reports whether the operation can modify several keys.
@@ -360,6 +369,7 @@ var (
 	kinds = []Kind{
 		Get, Put, Add, Swap, Del, Drop, Many, List, Append, Copy, Rename, Rewrite, Unmount, Snapshot, Epoch, Browse,
 		Save, Move, Erase, Flush, Load, Survey, Arrive, Increment, Count, Wait, Lock, Batch, DeletePrefix,
+		SaveShards, MoveStep, EraseStep,
 	}
 	outcomes = []Outcome{OK, Absent, Conflict, Fail, Unknown}
 	levels   = []string{"", "stale"} // empty means linearizable

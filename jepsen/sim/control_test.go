@@ -32,6 +32,8 @@ var rareVariants = []string{
 	"overwrite-reversed", "increment-twice", "token-from-lease",
 	// The simulator has no namespace that evicts.
 	"evicted-resurfaces",
+	// The simulator deletes no directories.
+	"delete-all-at-once",
 	// Unit tests catch these.
 	"rollback-unbounded", "rollback-intransitive", "fenced-by-key", "resolved-loss-forgotten", "append-resolves-loss",
 	"stale-metadata-contradicts", "stale-metadata-outlives-record",

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -30,6 +32,12 @@ func runWriteBack(ctx context.Context, c *core.Client, op *history.Op) {
 		if _, err = c.Delete(ctx, key); errors.Is(err, kvd.ErrNotFound) {
 			err = nil // an earlier attempt has deleted it
 		}
+	case history.SaveShards:
+		err = saveShards(ctx, c, op)
+	case history.MoveStep:
+		err = moveStep(ctx, c, op)
+	case history.EraseStep:
+		_, err = c.DeletePrefix(ctx, key)
 	case history.Flush:
 		err = c.Flush(ctx, key, nil)
 	case history.Load:
@@ -39,12 +47,37 @@ func runWriteBack(ctx context.Context, c *core.Client, op *history.Op) {
 	}
 	op.Return = Now()
 	op.Outcome = Classify(op.Kind, err)
-	if op.Kind == history.Move && err != nil {
-		op.Outcome = history.Unknown // it has two steps
+	if (op.Kind == history.Move || op.Kind.ChangesStep()) && err != nil {
+		op.Outcome = history.Unknown // it makes several changes
 	}
 	if err != nil && op.Outcome != history.Absent {
 		op.Err = err.Error()
 	}
+}
+
+func saveShards(ctx context.Context, c *core.Client, op *history.Op) error {
+	var ranks errgroup.Group
+	for _, shard := range op.SingleKeyOps() {
+		ranks.Go(func() error {
+			_, err := c.Put(ctx, []byte(shard.Key), Value(op.Value, op.Size))
+			return err
+		})
+	}
+	return ranks.Wait()
+}
+
+// moveStep renames a directory as kvctl does.
+func moveStep(ctx context.Context, c *core.Client, op *history.Op) error {
+	items, _, err := c.ListInWriteOrder(ctx, []byte(op.Source), nil)
+	if err != nil {
+		return err
+	}
+	for _, item := range items {
+		if _, err := c.Copy(ctx, item.Key, append([]byte(op.Key), item.Key[len(op.Source):]...)); err != nil {
+			return err
+		}
+	}
+	return c.DeleteNewestFirst(ctx, items, func(kvd.Item) {})
 }
 
 func survey(ctx context.Context, c *core.Client, op *history.Op) error {

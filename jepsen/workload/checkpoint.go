@@ -1,6 +1,7 @@
 package workload
 
 import (
+	"strings"
 	"sync"
 
 	"github.com/kvd-io/kvd/jepsen/history"
@@ -13,6 +14,11 @@ const (
 	chunksEvery    = 16
 	multipartEvery = 256
 	multipartSize  = 17 << 20
+	// One in so many steps saves its shards concurrently, and one in so many of those is then renamed as a whole.
+	concurrentEvery = 2
+	stagedEvery     = 2
+	// One in so many steps is deleted with a single call.
+	eraseStepEvery = 2
 	// One in so many steps ends with a flush. A job goes on if that fails, unless it is maxUnflushed
 	// steps ahead of the origin.
 	flushEvery   = 4
@@ -20,6 +26,8 @@ const (
 	// One in so many reads is a listing.
 	surveyEvery = 8
 	recentKeys  = 64
+
+	stagingSuffix = ".tmp/"
 )
 
 // A job saves checkpoints and keeps the last two. It repeats each write until it succeeds.
@@ -45,7 +53,7 @@ func (w *Workload) checkpoint(p *Process) *history.Op {
 	}
 	if len(j.planned) == 0 {
 		if len(j.kept) > keptCheckpoints {
-			j.planDeletion()
+			j.planDeletion(p)
 		} else {
 			w.planStep(p)
 		}
@@ -60,9 +68,40 @@ func (w *Workload) planStep(p *Process) {
 	step := w.pool.values.Add(1)
 	j.kept = append(j.kept, step)
 	dir := history.StepDir(j.dir, step)
-	save := func(key string, size int) {
-		j.planned = append(j.planned, history.Op{Kind: history.Save, Key: key, Value: step, Size: size})
+	if p.Rng.IntN(concurrentEvery) == 0 {
+		w.planConcurrentSave(p, dir, step)
+	} else {
+		w.planSerialSave(p, dir, step)
 	}
+	j.planSave(j.dir+history.Latest, step, w.pool.set.MinSize)
+	if j.steps%flushEvery == 0 {
+		j.planned = append(j.planned, history.Op{Kind: history.Flush, Key: j.dir})
+	}
+}
+
+func (j *job) planSave(key string, step uint64, size int) {
+	j.planned = append(j.planned, history.Op{Kind: history.Save, Key: key, Value: step, Size: size})
+}
+
+func (w *Workload) planConcurrentSave(p *Process, dir string, step uint64) {
+	j := &p.job
+	staging := dir
+	if p.Rng.IntN(stagedEvery) == 0 {
+		staging = strings.TrimSuffix(dir, "/") + stagingSuffix
+	}
+	size := w.pool.size(p.Rng)
+	if p.Rng.IntN(chunksEvery) == 0 {
+		size += 2 << 20
+	}
+	j.planned = append(j.planned, history.Op{Kind: history.SaveShards, Key: staging, Value: step, Size: size})
+	j.planSave(staging+history.Marker, step, w.pool.set.MinSize)
+	if staging != dir {
+		j.planned = append(j.planned, history.Op{Kind: history.MoveStep, Source: staging, Key: dir, Value: step})
+	}
+}
+
+func (w *Workload) planSerialSave(p *Process, dir string, step uint64) {
+	j := &p.job
 	for shard := range history.Shards {
 		key := history.ShardKey(dir, shard)
 		size := w.pool.size(p.Rng)
@@ -72,23 +111,23 @@ func (w *Workload) planStep(p *Process) {
 			size += 2 << 20
 		}
 		if p.Rng.IntN(renamedEvery) != 0 {
-			save(key, size)
+			j.planSave(key, step, size)
 			continue
 		}
-		save(key+".tmp", size)
+		j.planSave(key+".tmp", step, size)
 		j.planned = append(j.planned, history.Op{Kind: history.Move, Source: key + ".tmp", Key: key, Value: step, Size: size})
 	}
-	save(dir+history.Marker, w.pool.set.MinSize)
-	save(j.dir+history.Latest, w.pool.set.MinSize)
-	if j.steps%flushEvery == 0 {
-		j.planned = append(j.planned, history.Op{Kind: history.Flush, Key: j.dir})
-	}
+	j.planSave(dir+history.Marker, step, w.pool.set.MinSize)
 }
 
 // planDeletion deletes the oldest checkpoint, starting with its marker.
-func (j *job) planDeletion() {
+func (j *job) planDeletion(p *Process) {
 	dir := history.StepDir(j.dir, j.kept[0])
 	j.kept = j.kept[1:]
+	if p.Rng.IntN(eraseStepEvery) == 0 {
+		j.planned = append(j.planned, history.Op{Kind: history.EraseStep, Key: dir})
+		return
+	}
 	j.planned = append(j.planned, history.Op{Kind: history.Erase, Key: dir + history.Marker})
 	for shard := range history.Shards {
 		j.planned = append(j.planned, history.Op{Kind: history.Erase, Key: history.ShardKey(dir, shard)})
@@ -111,7 +150,12 @@ func (w *Workload) observeCheckpoint(p *Process, op *history.Op) {
 		}
 	case op.Outcome == history.OK:
 		j.planned = j.planned[1:]
-		w.saved.add(op.Key)
+		for _, single := range op.SingleKeyOps() {
+			w.saved.add(single.Key)
+		}
+	case op.Outcome == history.Unknown && (op.Kind == history.MoveStep || strings.Contains(op.Key, stagingSuffix)):
+		// A late write would change the order of the files that are renamed, so the job gives up the step.
+		j.planned = nil
 	case op.Kind == history.Move: // the source may be gone
 		j.planned = append([]history.Op{
 			{Kind: history.Save, Key: op.Key, Value: op.Value, Size: op.Size}, {Kind: history.Erase, Key: op.Source},

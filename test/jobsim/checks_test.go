@@ -46,6 +46,9 @@ func (l *ledger) checkBucket(job jobSpec) {
 	markers := 0
 	for key := range l.bucket {
 		name, step := parseKey(key)
+		if key == tempMarkerKey(job.name, step) {
+			l.checkTempMarker(job, step)
+		}
 		if name != job.name || !isMarker(key) {
 			continue
 		}
@@ -68,6 +71,14 @@ func (l *ledger) checkBucket(job jobSpec) {
 		l.violate(latestAdvances, "%s names step %d, which has no marker", latestKey(job.name), latest)
 	}
 	l.latest[job.name] = latest
+}
+
+func (l *ledger) checkTempMarker(job jobSpec, step int) {
+	for rank := range job.hosts {
+		if shard := tempKey(job.name, step, rank); l.bucket[shard] == nil {
+			l.violate(markersHaveData, "the bucket has %s without %s", tempMarkerKey(job.name, step), shard)
+		}
+	}
 }
 
 // checkLog runs before a log in the bucket is replaced.

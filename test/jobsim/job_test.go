@@ -296,7 +296,7 @@ func (a *attempt) saveChecked(ctx context.Context) error {
 	healthy := make(chan bool, 1)
 	go func() { healthy <- a.sim.fleet.health().Verdict == health.Healthy }()
 	err := a.save(ctx)
-	if <-healthy && err != nil && a.alive.Err() == nil {
+	if <-healthy && err != nil && !errors.Is(err, errListing) && a.alive.Err() == nil {
 		a.sim.checkFailedSave(a.ranks[0], asked, err)
 	}
 	return err
@@ -321,6 +321,18 @@ func (a *attempt) save(ctx context.Context) error {
 	}
 	// The ranks meet at a barrier, for which one of them is sometimes very late.
 	a.pause(oneOf[time.Duration](a.pauses, 0, 0, 1, 3, 20) * time.Second)
+	if err := a.complete(ctx); err != nil {
+		return err
+	}
+	a.sim.logf("%s has saved step %d", a.name, a.step)
+	return a.put(ctx, a.ranks[0], latestKey(a.name))
+}
+
+// complete gives the shards their final names, and the checkpoint its marker.
+func (a *attempt) complete(ctx context.Context) error {
+	if a.renames && a.bulk {
+		return a.renameCheckpoint(ctx)
+	}
 	if a.renames {
 		if err := a.renameShards(ctx); err != nil {
 			return err
@@ -328,11 +340,7 @@ func (a *attempt) save(ctx context.Context) error {
 	}
 	marker := markerKey(a.name, a.step)
 	a.files = append(a.files, marker)
-	if err := a.put(ctx, a.ranks[len(a.ranks)-1], marker); err != nil {
-		return err
-	}
-	a.sim.logf("%s has saved step %d", a.name, a.step)
-	return a.put(ctx, a.ranks[0], latestKey(a.name))
+	return a.put(ctx, a.ranks[len(a.ranks)-1], marker)
 }
 
 // renameShards has the first rank give all shards their final names.
@@ -402,9 +410,16 @@ func (a *attempt) deleteOld(ctx context.Context) error {
 	}
 	slices.Sort(steps)
 	oldestKept := steps[max(0, len(steps)-a.keep)]
+	isOld := func(key string) bool {
+		_, step := parseKey(key)
+		return step != 0 && step < oldestKept
+	}
+	if a.bulk {
+		return a.deleteTree(ctx, isOld)
+	}
 	for _, markers := range []bool{true, false} {
 		for _, key := range slices.Clone(a.files) {
-			if _, step := parseKey(key); step == 0 || step >= oldestKept || isMarker(key) != markers {
+			if !isOld(key) || isMarker(key) != markers {
 				continue
 			}
 			err := a.write(key, nil, func() error {

@@ -33,7 +33,7 @@ func TestJobSimulation(t *testing.T) {
 	for ; seed-first < *minSeeds || time.Now().Before(deadline); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			command := fmt.Sprintf("KVD_SEED=%d go test ./test/jobsim -run 'TestJobSimulation$'", seed)
-			simulateRounds(t, newScenario(seed), roundsPerSeed, command)
+			simulateRounds(t, newScenario(seed).withBulkCalls(), roundsPerSeed, command)
 		})
 	}
 	fmt.Printf("simulated %d seeds, starting at %d\n", seed-first, first)

@@ -19,6 +19,7 @@ const (
 	pauseStream
 	eventStream
 	sharingStream
+	bulkStream
 )
 
 // A scenario is everything that a seed chooses.
@@ -63,6 +64,7 @@ type jobSpec struct {
 	logEvery   int           // checkpoints after which it starts a new log
 	lineBytes  int           // that it appends to the log after each checkpoint
 	renames    bool          // it writes its shards under temporary names
+	bulk       bool          // it renames and deletes whole checkpoints
 	pauses     *rand.Rand
 }
 

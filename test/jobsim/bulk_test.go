@@ -1,0 +1,98 @@
+package jobsim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/kvd-io/kvd/internal/api/kvd"
+)
+
+// A job with bulk calls renames and deletes whole checkpoints as fsspec does, and so leaves the order of their
+// files to kvd. If it renames, it first completes each checkpoint under temporary names, with a marker of its own.
+
+// errListing marks the failure of a listing. Unlike the other steps of a save, a listing needs the bucket.
+var errListing = errors.New("list in the order of writes")
+
+func tempMarkerKey(job string, step int) string {
+	return strings.Replace(markerKey(job, step), "/DONE", "/temp-DONE", 1)
+}
+
+// withBulkCalls makes most jobs of a scenario use bulk calls.
+func (sc scenario) withBulkCalls() scenario {
+	r := sc.stream(bulkStream)
+	for i := range sc.jobSpecs {
+		sc.jobSpecs[i].bulk = oneOf(r, false, true, true)
+	}
+	return sc
+}
+
+// renameCheckpoint writes the temporary marker, and gives it and the shards their final names.
+func (a *attempt) renameCheckpoint(ctx context.Context) error {
+	final := map[string]string{}
+	for i := range a.ranks {
+		final[tempKey(a.name, a.step, i)] = shardKey(a.name, a.step, i)
+	}
+	temp := tempMarkerKey(a.name, a.step)
+	final[temp] = markerKey(a.name, a.step)
+	data := newContents(final[temp], a.shardBytes)
+	err := a.write(temp, data, func() error {
+		_, err := a.ranks[len(a.ranks)-1].Put(ctx, []byte(temp), data)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	items, err := a.listInWriteOrder(ctx, func(key string) bool { return final[key] != "" })
+	if err != nil {
+		return err
+	}
+	for _, item := range items {
+		target := final[string(item.Key)]
+		a.files = append(a.files, target)
+		w := a.sim.ledger.beginRename(string(item.Key), target)
+		_, err := a.ranks[0].Copy(ctx, item.Key, []byte(target))
+		a.sim.ledger.end(w, err == nil)
+		if err != nil {
+			return err
+		}
+	}
+	return a.deleteNewestFirst(ctx, items)
+}
+
+// deleteTree deletes the selected files with one call. They may belong to several checkpoints.
+func (a *attempt) deleteTree(ctx context.Context, include func(key string) bool) error {
+	items, err := a.listInWriteOrder(ctx, include)
+	if err != nil {
+		return err
+	}
+	if err := a.deleteNewestFirst(ctx, items); err != nil {
+		return err
+	}
+	a.files = slices.DeleteFunc(a.files, include)
+	return nil
+}
+
+func (a *attempt) listInWriteOrder(ctx context.Context, include func(key string) bool) ([]kvd.Item, error) {
+	items, _, err := a.ranks[0].ListInWriteOrder(ctx, []byte(a.name+"/"), func(key []byte) bool {
+		return include(string(key))
+	})
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", errListing, err)
+	}
+	return items, nil
+}
+
+func (a *attempt) deleteNewestFirst(ctx context.Context, items []kvd.Item) error {
+	var deletes []*write
+	for _, item := range items {
+		deletes = append(deletes, a.sim.ledger.begin(string(item.Key), nil))
+	}
+	err := a.ranks[0].DeleteNewestFirst(ctx, items, func(kvd.Item) {})
+	for _, w := range deletes {
+		a.sim.ledger.end(w, err == nil)
+	}
+	return err
+}
