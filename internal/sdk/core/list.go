@@ -142,8 +142,6 @@ func nextBatch(items []object.Item) []object.Item {
 	return items
 }
 
-func (c *Client) itemsOf(listed []object.Item) []kvd.Item { return c.appendItems(nil, listed) }
-
 // appendItems omits the directory marker of the Client's prefix, which has no key.
 func (c *Client) appendItems(items []kvd.Item, listed []object.Item) []kvd.Item {
 	items = slices.Grow(items, len(listed))

@@ -71,7 +71,8 @@ func (r *spanRecorder) writeID(c *kvdv1.Change, isNew bool) string {
 // logID returns the origin.WriteSpan.Log of c. The generation does not identify a log, because a cluster can be
 // recovered twice from the same data. Each uploader therefore has IDs of its own.
 func (r *spanRecorder) logID(c *kvdv1.Change) uint64 {
-	sum := sha256.Sum256(fmt.Appendln(nil, r.scope.Seed, r.scope.Namespace, c.Generation, r.created.UnixNano()))
+	created := r.created.Format(time.RFC3339Nano)
+	sum := sha256.Sum256(fmt.Appendln(nil, r.scope.Seed, r.scope.Namespace, c.Generation, created))
 	return binary.BigEndian.Uint64(sum[:])
 }
 
