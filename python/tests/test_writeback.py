@@ -1,6 +1,7 @@
 """Namespaces that write back to their origin."""
 
 import functools
+import json
 import re
 
 import fsspec
@@ -8,6 +9,7 @@ import pytest
 
 import kvd
 from cluster import eventually, write_files
+from kvd import _uploads
 
 
 @pytest.fixture
@@ -301,3 +303,19 @@ def test_fsspec_saves_in_a_directory_during_an_outage(writable_s3, key):
     finally:
         writable_s3.set_faults()
     fs.flush(run)
+
+
+def test_changes_of_a_failed_request_are_awaited(runs, monkeypatch):
+    """The agent reports both an error and a change if a delete of many files stops halfway."""
+    loads = json.loads
+
+    def add_error(text):
+        trailer = loads(text)
+        if "unflushed" in trailer:
+            trailer["error"] = {"class": "DeniedError", "message": "stopped halfway"}
+        return trailer
+
+    with monkeypatch.context() as patch, pytest.raises(kvd.DeniedError, match="halfway"):
+        patch.setattr(json, "loads", add_error)
+        runs.put("a", b"data")
+    assert _uploads.unflushed(runs._pool)

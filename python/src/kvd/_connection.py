@@ -185,9 +185,7 @@ class Connection:
         """Like `call`, for a request that must not be repeated once it has been sent."""
         try:
             self.send(op, fields, args, slot=slot)
-            body, trailer = self._receive_outcome()
-            self.unflushed = trailer.get("unflushed", 0)
-            return body, trailer
+            return self._receive_outcome()
         except BaseException as error:
             if not self.ready and not isinstance(error, Error):
                 self._await_abandoned()
@@ -323,6 +321,8 @@ class Connection:
                 return data[8:], {}
             trailer = json.loads(data[8 + body_size : size])
             self.ready = "more" not in trailer and "interim" not in trailer
+            # A request that has failed may still have made some of its changes.
+            self.unflushed = trailer.get("unflushed") or self.unflushed
             for record in trailer.get("logs", ()):
                 _emit(**record)
             if "outage" in trailer:
