@@ -162,3 +162,13 @@ def test_equal_settings_pickle_equally(request, store, key, monkeypatch, has_clu
             client.get(key)
             pickles.add(pickle.dumps(client))
     assert len(pickles) == 1
+
+
+def test_timeout_of_a_signal_handler_is_no_outage(job, key, monkeypatch):
+    def interrupt(connection):
+        raise TimeoutError("the step took too long")
+
+    with monkeypatch.context() as patch, pytest.raises(TimeoutError, match="too long"):
+        patch.setattr(Connection, "_await_response", interrupt)
+        job.get_or_compute([key], never)
+    assert job.get_or_compute([key], echo) == [key]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import array
 import contextlib
+import copy
 import itertools
 import multiprocessing
 import os
@@ -72,12 +73,11 @@ class _Connection(Connection):
         slot, buffer = self.buffer(self.buffer_size)
         buffer.write(values)
         try:
-            _, trailer = self.call(Op.STORE, (sizes.tobytes(), *keys), None, scope, slot)
+            self.call(Op.STORE, (sizes.tobytes(), *keys), None, scope, slot)
         except BaseException as error:
             if not self.ready and not isinstance(error, AgentError):
                 self._await_abandoned()
             raise
-        self.unflushed = trailer.get("unflushed") or self.unflushed
 
 
 class ComputeCache:
@@ -157,28 +157,24 @@ class ComputeCache:
         compute: Callable[[list[K]], Iterable[object]],
         device: Any,
     ) -> list[Any]:
-        results: list[Any] = [None] * len(keys)
-        positions: dict[bytes, list[int]] = {}  # of the keys that have no result yet
-        for position, key in enumerate(encoded_keys):
-            positions.setdefault(key, []).append(position)
-
-        def set_results(key: bytes, data: bytes | memoryview) -> None:
-            # Each occurrence of a key gets its own copy, which the caller may change in place.
-            for position in positions.pop(key):
-                results[position] = decode(key, data, device)
-
+        values: dict[bytes, Any] = dict.fromkeys(encoded_keys)  # None is never a value
         call = _Call(self)
         try:
-            call.look_up(list(positions), scope, set_results)
-            if positions:
-                missing = [keys[first] for first, *_ in positions.values()]
-                pairs = _encode_all(list(positions), _compute_values(compute, missing))
+            if call.look_up(values, scope, device) < len(values):
+                # Of two equal keys, such as "a" and b"a", `compute` gets the first.
+                given = dict(zip(reversed(encoded_keys), reversed(keys), strict=True))
+                missing = [key for key, value in values.items() if value is None]
+                computed = _compute_values(compute, [given[key] for key in missing])
+                pairs = _encode_all(missing, computed)
                 for key, data in pairs:
-                    set_results(key, data)
+                    values[key] = decode(key, data, device)
                 call.store(pairs, scope)
         finally:
             call.end()
-        return results
+        if len(values) == len(keys):
+            return list(values.values())
+        # Each occurrence of a key gets its own copy, which the caller may change in place.
+        return [copy.deepcopy(values[key]) for key in encoded_keys]
 
     def _pop(self) -> _Connection | None:
         try:
@@ -273,6 +269,8 @@ class _Call:
             except _AGENT_FAILURES as error:
                 if isinstance(error, Error) and not isinstance(error, AgentError | ExhaustedError):
                     raise  # a denial is an OSError too
+                if type(error) is TimeoutError and error.errno is None:
+                    raise  # it comes from a signal handler, and not from a system call
                 if may_retry and type(error) is AgentError and self._connection:  # it has exited
                     may_retry = False
                     self.disconnect()
@@ -299,26 +297,28 @@ class _Call:
             if unflushed:
                 _uploads.add(self._cache._pool, unflushed)
 
-    def look_up(
-        self, keys: list[bytes], scope: Scope, found: Callable[[bytes, memoryview], None]
-    ) -> None:
-        """Pass each value that the cache has to `found`, which must not keep the view."""
-        requests = [keys[i : i + _REQUEST_KEYS] for i in range(0, len(keys), _REQUEST_KEYS)]
+    def look_up(self, values: dict[bytes, Any], scope: Scope, device: Any) -> int:
+        """Set the value of each key that the cache has, and return the number of these keys."""
+        hits = 0
+        keys = list(values)
+        requests = [keys] if 0 < len(keys) <= _REQUEST_KEYS else list(batched(keys, _REQUEST_KEYS))
         for batch in requests:  # which grows
             response = self.request(_Connection.look_up, batch, scope, batch is requests[0])
             if response is None:
-                return
+                break
             memory, (body, trailer) = response
             if trailer and trailer.get("result"):
                 self._cache._has_read = True
             too_large = {}
             for key, (start, end) in zip(batch, _SPAN.iter_unpack(body), strict=True):
                 if start >= 0:
-                    found(key, memory[start:end])
+                    values[key] = decode(key, memory[start:end], device)
+                    hits += 1
                 elif start == _TOO_LARGE:
                     too_large[key] = end
             if too_large:
                 requests += self._make_room(too_large, len(memory))
+        return hits
 
     def _make_room(self, sizes: dict[bytes, int], buffer_size: int) -> list[list[bytes]]:
         """Enlarge the buffer for values that did not fit, and return the requests for them."""
