@@ -570,6 +570,23 @@ def test_job_outlives_a_drop(nodes, job, caplog):
         assert "until that namespace exists" in caplog.text
 
 
+def test_job_does_not_follow_its_name_to_a_durable_namespace(cluster, key, caplog):
+    name = f"n{key}"
+    cluster.kvctl("namespace", "create", name, "--storage-quota=64MiB", "--evict")
+    with kvd.Client(name) as client:
+        assert [is_hit(client, ["old"]) for _ in range(2)] == [False, True]
+        client.stats()
+        cluster.kvctl("namespace", "drop", "--yes", name)
+        # For a moment, gets still read the dropped namespace, and only puts learn of the drop.
+        eventually(lambda: not is_hit(client, [os.urandom(8)]) and client.stats().bypassed > 3)
+        cluster.kvctl("namespace", "create", name)
+        time.sleep(1.5)  # the agent tries again after a second
+        assert not is_hit(client, ["new"])
+    with kvd.Client(name, timeout=61) as durable:
+        assert not any(durable.list())
+    assert "until that namespace exists" in caplog.text
+
+
 def test_only_a_named_namespace_may_be_unavailable():
     with pytest.raises(kvd.InvalidError, match="allow_unavailable"):
         kvd.Client("s3://bucket/data", allow_unavailable=True)

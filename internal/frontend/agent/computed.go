@@ -45,7 +45,7 @@ type computedState struct {
 	hasRead bool // Python has been told of breaker.hasRead
 }
 
-// attach begins a connection of get_or_compute without dialing. It responds with the ID of the backend, if there is one.
+// attach begins a connection of get_or_compute without dialing. It responds with the backend's ID, if it has a backend.
 func (c *conn) attach(context.Context) error {
 	if err := c.checkProtocol(); err != nil {
 		return err

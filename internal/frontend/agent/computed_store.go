@@ -28,7 +28,6 @@ type computedStore struct {
 	unwatch func() bool
 	breaker atomic.Pointer[breaker] // of the connections that add to the queue
 
-	hasWritten atomic.Bool
 	// mayDefer is set while the token is known to write to a namespace that evicts. Otherwise callers wait for their
 	// puts, so that a denial reaches them.
 	mayDefer atomic.Bool
@@ -148,19 +147,18 @@ func (s *computedStore) noteStored(size int) {
 	br.noteStored(size)
 	if s.backend.client.Evicts() {
 		br.hasWritten.Store(true)
-		s.hasWritten.Store(true)
 		s.mayDefer.Store(true)
 	}
 }
 
-// isDropped reports whether a put was denied because its namespace is gone, or because the token may not yet write
-// to a namespace that replaces one to which it has written.
+// isDropped reports whether a put may have failed because its namespace is gone. For a moment after a drop, gets still
+// succeed, so they are asked only to recognize a token that has never been able to write.
 func (s *computedStore) isDropped(ctx context.Context, key []byte, denial error) bool {
 	br := s.breaker.Load()
 	if !br.hasRead.Load() || !mayBeDrop(denial) {
 		return false
 	}
-	if br.hasWritten.Load() && !s.hasWritten.Load() {
+	if br.hasWritten.Load() || errors.Is(denial, kvd.ErrUnknownNamespace) {
 		return true
 	}
 	_, err := s.backend.client.Stat(ctx, key)
@@ -358,6 +356,8 @@ func (c *conn) await(ctx context.Context, queue *putqueue.Queue) error {
 		if queue.GetMany(c.req.fields) == nil {
 			return nil
 		}
+	case opStats, opUnlock: // these must not fail, and the queue limits its own wait
+		return queue.Flush(ctx)
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.req.timeout)
 	defer cancel()

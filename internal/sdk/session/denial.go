@@ -102,13 +102,13 @@ func (w *dropWatcher) judge(ctx context.Context, addr string, denial error) conn
 
 // replaces reports whether a session shows that ns was dropped. An origin has at most one namespace, and
 // IDs only grow. A namespace that evicts promises to keep nothing, so a front end may go on with the next one of its
-// name.
+// name, provided that the next one evicts too.
 func (w *dropWatcher) replaces(opened *kvdv1.SessionOpened, ns *Namespace) bool {
 	if opened.GetNamespaceId() <= ns.ID {
 		return false
 	}
 	if ns.Origin == "" {
-		return ns.Evicts && w.watched.Load()
+		return ns.Evicts && opened.GetEvict() && w.watched.Load()
 	}
 	return opened.GetOrigin() == ns.Origin
 }
