@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/stats"
 
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -36,9 +37,24 @@ type rpcLog struct {
 
 func (*rpcLog) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
 func (*rpcLog) HandleConn(context.Context, stats.ConnStats)                       {}
-func (*rpcLog) HandleRPC(context.Context, stats.RPCStats)                         {}
+
+// HandleRPC records the reports of clients. It leaves out a report of written bytes, which a write has caused.
+func (l *rpcLog) HandleRPC(_ context.Context, event stats.RPCStats) {
+	in, ok := event.(*stats.InPayload)
+	if !ok {
+		return
+	}
+	if report, ok := in.Payload.(*kvdv1.ReportReadsRequest); ok && report.GetWrittenBytes() == 0 {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.methods = append(l.methods, kvdv1.Access_ReportReads_FullMethodName)
+	}
+}
 
 func (l *rpcLog) TagRPC(ctx context.Context, info *stats.RPCTagInfo) context.Context {
+	if info.FullMethodName == kvdv1.Access_ReportReads_FullMethodName {
+		return ctx
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch path.Dir(info.FullMethodName) {

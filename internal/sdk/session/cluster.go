@@ -118,7 +118,9 @@ func (c *Cluster) Close() error {
 		return nil
 	}
 	flushReports(c.Members.Sessions())
-	c.reportGets()
+	if c.gets.hasGets() {
+		c.reportGets()
+	}
 	c.cancel()
 	c.connector.pool.Close()
 	err := c.Transports.close()

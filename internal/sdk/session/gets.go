@@ -22,7 +22,7 @@ import (
 // ends, the gets that it has not acknowledged are reported in another session.
 //
 // The same reports carry the bytes that the client has written, in any kind of namespace. They serve
-// only to show the client's rate, so Close does not wait to report them.
+// only to show the client's rate, so Close waits for a last report only if the client has counted gets.
 
 // getReportTimeout bounds one report of gets, and thus how long the last one can delay Close.
 const getReportTimeout = time.Second
@@ -41,6 +41,8 @@ type getLog struct {
 	acknowledged getCounts // by all sessions
 	earlier      getCounts // the part of acknowledged that went to the sessions before recipient
 }
+
+func (l *getLog) hasGets() bool { return l.hits.Load() > 0 || l.misses.Load() > 0 }
 
 // NoteGets counts gets in a namespace that evicts. It does not block.
 func (c *Cluster) NoteGets(hits, misses uint64) {
@@ -89,8 +91,7 @@ func (c *Cluster) reportGets() (interval time.Duration, delivered bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	total := getCounts{hits: l.hits.Load(), misses: l.misses.Load(), writtenBytes: l.writtenBytes.Load()}
-	hasGets := total.hits != l.acknowledged.hits || total.misses != l.acknowledged.misses
-	if total == l.acknowledged || (!hasGets && c.Members.isClosed()) {
+	if total == l.acknowledged {
 		return 0, true
 	}
 	if l.recipient == nil || l.recipient.Ended() {

@@ -257,12 +257,6 @@ func (ms *Members) close() bool {
 	return wasOpen
 }
 
-func (ms *Members) isClosed() bool {
-	ms.mu.Lock()
-	defer ms.mu.Unlock()
-	return ms.closed
-}
-
 // awaitRDMA connects to every node and fails if a reachable node cannot be read through RDMA.
 // Unreachable nodes are ignored. A handshake that timed out may only mean that all processes of a job
 // are connecting at once, so awaitRDMA waits for its retries until ctx is done.
