@@ -61,19 +61,21 @@ def test_embeddings(recipes, client, key):
     assert np.array_equal(recipes.look_up(client, key, ids, 16), rows[ids])
 
 
-def test_weights(recipes, key):
+def test_wait_under_a_url(key):
     url = f"s3://writable/{key}"
     with (
         kvd.Client(url, writable=True) as trainer,
         kvd.Client(url) as reader,
         ThreadPoolExecutor(1) as thread,
     ):
-        updates = recipes.follow(reader)
-        for step in 0, 1, 1:  # the trainer restarts
-            loaded = thread.submit(next, updates)
+        version = 0
+        for name in "step-0", "step-1":
+            woken = thread.submit(reader.wait, "latest", version)
             weights = os.urandom(3 << 20)
-            recipes.publish(trainer, step, weights)
-            assert loaded.result() == weights
+            trainer.put(name, weights)
+            trainer.put("latest", name.encode())
+            version = woken.result()
+            assert reader.get(reader.get("latest")) == weights
 
 
 def test_wait(client, key):
