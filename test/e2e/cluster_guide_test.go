@@ -170,8 +170,16 @@ func (h debianHost) checkGossip(exports string, nodes int) error {
 	return nil
 }
 
-// TestClusterGuide runs the blocks of docs/operating/cluster.md and maintenance.md, unchanged,
-// on four hosts.
+// withLittleMemory lowers the --memory of a guide's command. A node takes that memory as it starts,
+// and here all nodes share one machine.
+func withLittleMemory(t *testing.T, command string) string {
+	flag := regexp.MustCompile(`--memory \S+`)
+	require.Regexp(t, flag, command)
+	return flag.ReplaceAllString(command, "--memory 512MiB")
+}
+
+// TestClusterGuide runs the blocks of docs/operating/cluster.md and maintenance.md on four hosts.
+// It changes only the nodes' memory.
 func TestClusterGuide(t *testing.T) {
 	block := func(name string) string { return guideBlock(t, "operating/cluster.md", name) }
 	bucket := &s3test.Memory{}
@@ -179,11 +187,12 @@ func TestClusterGuide(t *testing.T) {
 	hosts := newDebianHosts(t, bucket, "kvd-1", "kvd-2", "kvd-3", "gpu-1")
 	servers, gpu := hosts[:3], hosts[3]
 	operator, job := block("operator"), block("job")
+	server := withLittleMemory(t, block("server"))
 
 	require.NoError(t, servers[0].follow("", block("certificates")))
 	var kills []func()
 	for _, h := range servers {
-		kills = append(kills, h.startNode(t, block("server")))
+		kills = append(kills, h.startNode(t, server))
 	}
 	await(t, "the cluster is healthy", func() error { return servers[0].follow(operator, block("health")) })
 	require.NoError(t, servers[0].follow(operator, block("token")))
@@ -192,7 +201,7 @@ func TestClusterGuide(t *testing.T) {
 	await(t, "all servers are listed", func() error { return servers[0].follow(operator, maintenance("members")) })
 	_, err := servers[0].try(maintenance("renew"))
 	require.NoError(t, err)
-	kills = append(kills, gpu.startNode(t, maintenance("cache node")))
+	kills = append(kills, gpu.startNode(t, withLittleMemory(t, maintenance("cache node"))))
 	await(t, "the nodes hear each other", func() error { return gpu.checkGossip(operator, len(hosts)) })
 
 	bucket.Put("README", []byte("at the top"))
@@ -212,7 +221,7 @@ func TestClusterGuide(t *testing.T) {
 	for _, h := range servers {
 		_, err := h.try("rm -r /var/lib/kvd")
 		require.NoError(t, err)
-		h.startNode(t, block("server"))
+		h.startNode(t, server)
 	}
 	await(t, "the job's token outlasts all disks", func() error { return gpu.follow(job, loadCheckpoint+"epoch 4") })
 }

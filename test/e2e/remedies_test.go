@@ -292,7 +292,7 @@ func TestSaveAfterRestore(t *testing.T) {
 	testutil.Slow(t)
 	s := newSite(t, devcluster.Config{Nodes: 1})
 	operator, team := s.operator(), s.newTeam("team", grantURL+"/runs")
-	guide := s.guide("operating/recovery.md")
+	guide := s.guide("operating/failures.md")
 	operator.run("kvctl namespace create named --origin s3://my-bucket/named --writable")
 	team.save("before")
 	team.run("kvctl flush " + jobURL)

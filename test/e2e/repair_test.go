@@ -151,7 +151,7 @@ func TestRepairWhileRunning(t *testing.T) {
 
 // TestRecoveryRunbook runs the commands of the recovery guide after two of three nodes are lost.
 func TestRecoveryRunbook(t *testing.T) {
-	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/operating/recovery.md"))
+	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/operating/failures.md"))
 	require.NoError(t, err)
 	blocks := regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(string(guide), -1)
 	require.Len(t, blocks, 4)
