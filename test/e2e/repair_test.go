@@ -149,7 +149,7 @@ func TestRepairWhileRunning(t *testing.T) {
 	checkValues(t, r.client, r.values)
 }
 
-// TestRecoveryRunbook runs the commands of the recovery guide after two of three nodes are lost.
+// TestRecoveryRunbook runs the commands of the guide to failures after two of three nodes are lost.
 func TestRecoveryRunbook(t *testing.T) {
 	guide, err := os.ReadFile(filepath.Join(moduleRoot, "docs/operating/failures.md"))
 	require.NoError(t, err)

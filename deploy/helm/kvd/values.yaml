@@ -120,7 +120,7 @@ podMonitor:
 
 clusterDomain: cluster.local
 
-# Run the servers' pods without kvd, to work on their volumes. See docs/operating/recovery.md.
+# Run the servers' pods without kvd, to work on their volumes. See docs/operating/failures.md.
 maintenance: false
 
 # More flags for `kvd start`, such as --shards=64, and more settings for the pods of all nodes.

@@ -56,6 +56,6 @@ func (c *checker) checkRDMA() {
 	if len(smallPages) > 0 {
 		c.add(Info, SmallPages, smallPages, fmt.Sprintf(
 			"registered memory on %s has small pages, of which some RDMA devices take only a million; "+
-				"reserve huge pages, or see docs/reference/rdma.md for other ways", formatNodes(smallPages)))
+				"reserve huge pages, or see docs/operating/rdma.md for other ways", formatNodes(smallPages)))
 	}
 }
