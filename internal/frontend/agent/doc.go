@@ -3,9 +3,12 @@
 //
 // # Protocol
 //
-// Both sides ship in one wheel; compat.Agent has the versions. The protocol's other half is
-// python/src/kvd/_connection.py. A connection carries one request at a time, starting with opHello,
-// or with opAttach if it serves get_or_compute (see computed.go).
+// The protocol's other half is python/src/kvd/_connection.py. Both sides ship in one wheel, but a
+// running program may start an agent after its package has been replaced. The protocol is therefore
+// versioned: the package states its version first, and the agent accepts those in compat.Agent.
+//
+// A connection carries one request at a time, starting with opHello, or with opAttach if it serves
+// get_or_compute (see computed.go).
 // Closing the connection cancels the request, aborts any open writer and releases any lock. A file that
 // is open for reading, or a segment, belongs to a Python client and stays open until that client's last
 // connection closes. Integers are in native byte order.
