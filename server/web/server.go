@@ -1,6 +1,14 @@
 // Package web is a node's HTTP server. It serves the liveness and readiness probes, Prometheus
 // metrics, the status page and, optionally, profiles.
 //
+// The status page is plain JavaScript with no build step. It shows the nodes' Prometheus metrics, of
+// which each node keeps ten minutes, so it agrees with an operator's dashboards. The serving node
+// collects samples only while someone is looking, and filters them by each viewer's token.
+//
+// "kvctl status" does not fetch the page's data, because the HTTP port may be closed, but asks the
+// nodes itself. Only an operator's token can run the health checks, so with any other token the command
+// treats each silent server as a possible outage.
+//
 // This package is not public: it may change in any release.
 package web
 

@@ -3,7 +3,7 @@ package chaos
 // Variant identifies a deliberate bug.
 type Variant uint8
 
-// Broken variants. docs/design/consistency.md describes the rules that they violate.
+// Broken variants. docs/design/reads.md describes the rules that they violate.
 const (
 	// NoConfirmation trusts the leader's control record without confirming its term with a quorum.
 	NoConfirmation Variant = iota

@@ -8,6 +8,13 @@
 //
 // Windows are upper bounds. Within them, package origin finds what a store can take, and readers
 // and writers take memory only as they need it. Package memory fits a node's windows into its budget.
+//
+// Windows have no flags, because the lowest limit on a path decides, so the flags of clients, mounts
+// and nodes would have to agree. A NIC's speed is no guide either: it is unknown in many containers,
+// and the fastest NICs rarely lead to the store. The price is that a process with few cores does not
+// fill a fast link. Reconsider this if real hosts show idle links with all requests in flight, or if
+// files of terabytes are common, whose parts should be streamed from the drives instead of held in
+// memory.
 package machine
 
 import (

@@ -7,6 +7,12 @@
 // Output that does not go to a terminal is never wrapped, so that a program such as grep finds each
 // message and each row on one line. Data that must arrive unchanged, such as a value, a token or JSON,
 // must not be written through a [Writer].
+//
+// Tables have no borders, which would take a quarter of the width. Their columns are the same in every
+// terminal, so that a guide can show what its reader will see. This package computes the widths itself,
+// because the table library's limit on a row cuts text off. It also finds the commands in a message by
+// itself: a message cannot contain line breaks for them, because it also reaches logs and pipes, and
+// callers append to it. Reconsider the layout if users script against the tables instead of JSON.
 package terminal
 
 import (

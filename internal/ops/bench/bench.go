@@ -13,6 +13,11 @@
 //   - It writes nothing that would reach a bucket, evict a key or exhaust a quota.
 //   - It overwrites a fixed set of keys, and limits its large puts, whose old chunks stay for a while.
 //     The space that it takes thus depends neither on the cluster's speed nor on the number of cores.
+//
+// A run uses the caller's namespace, because a temporary one would need an operator, and would outlive
+// a run that is killed. Reconsider this if users whose tokens have only URLs cannot get a namespace.
+// It takes the CPU time of whole nodes, because timing the handlers of requests would miss gRPC, TLS
+// and system calls, and would show zero for one-sided reads by definition.
 package bench
 
 import (

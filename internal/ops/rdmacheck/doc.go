@@ -25,4 +25,16 @@
 //     [RestartDelay]. All READs must then fail, even if the target has not finished exiting.
 //
 // A violation proves that the device is unsuitable. The absence of violations is only evidence.
+//
+// The servers start before the benchmark's nodes, and hold all of their ports. No node starts unless
+// each server has answered at its node's address, which might otherwise lead to a running cluster.
+// They listen on every interface, because a cloud host's address is often translated. A device that
+// is not in use does not prevent passing, because most hosts have a port without a cable.
+//
+// # Rejected alternatives
+//
+// With the counters in the nodes, every node would have code that burns a core. A separate program
+// that calls libibverbs would pass even if kvd forgot the fence flag. Killing a real node would not
+// test the third assumption, because the SDK avoids a node that it finds dead. Reconsider the design
+// if a device violates an assumption only under a load that this check lacks, such as many queue pairs.
 package rdmacheck

@@ -29,4 +29,13 @@
 // Suppose that a job opens the URL after step 3. If its cancellation is committed before step 5, the namespace
 // stays. Otherwise the client tries again, and so creates a new one. A client that was cut off throughout has the ID
 // of the old namespace, which is never reused. It is fenced, and opens its URL again in order to read.
+//
+// # Rejected alternatives
+//
+// A dropped namespace's memory is not reused, because a former tenant may still map it. A client that has outlasted
+// its namespace may not write in the new one, where it would miss the losses that were reported meanwhile. Nor is it
+// told of the drop, since anyone could then watch the namespaces of others.
+//
+// Evicting chunk by chunk would make the disk tier store names, and rewrite each file that has such a chunk.
+// Reconsider that if objects must be erased so often that caches stay cold.
 package cleanup

@@ -27,6 +27,9 @@ import (
 // because the third server may return with the old version. Once that server answers with the new
 // version, or has been removed, the format is raised for good. Cache nodes apply no entries, so their
 // versions do not matter.
+//
+// Recording each server's version in the registry was rejected. An old server would ignore the field, and
+// its copy of the registry would then differ.
 
 // upgradeInterval is the time between two attempts to raise the format.
 const upgradeInterval = 30 * time.Second

@@ -28,6 +28,13 @@
 //   - A step that changes states or entries is for a format whose nodes have no protocol in common
 //     with older ones, so that no unmigrated entry or snapshot can arrive afterwards. A change that
 //     needs a rolling upgrade uses a new format of entries instead (see meta.Client.Upgrade).
+//
+// # Rejected alternatives
+//
+// A replica cannot apply its old log before it migrates, because a follower does not know which of its
+// last entries are committed, and may get further old entries from the leader. If each old format were
+// read where it is used, every reader would keep every variant, and a snapshot could mix them.
+// Migrating into a new directory would need twice the disk space.
 package migrate
 
 import (
