@@ -1,4 +1,4 @@
-// Package scale measures what many nodes and client processes cost a cluster. docs/reference/limits.md is
+// Package scale measures what many nodes and client processes cost a cluster. docs/performance.md is
 // based on it.
 package scale
 
