@@ -216,6 +216,29 @@ func TestRenamedCheckpointIsNeverMarkedCompleteWithoutItsFiles(t *testing.T) {
 	require.Equal(t, slices.Concat(copies, deletes), strings.Fields(changed.String()))
 }
 
+func TestDirectoryRenameKeepsTheFilesOfARewrittenMarker(t *testing.T) {
+	b := startBucket(t)
+	rewriting := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPut && strings.HasSuffix(r.URL.Path, "step/notes") {
+			b.Put("tmp/done", []byte("theirs"))
+		}
+		b.server.ServeHTTP(w, r)
+	}))
+	t.Cleanup(rewriting.Close)
+	var err error
+	url := strings.Replace(b.server.BucketURL("bucket"), b.server.URL, rewriting.URL, 1)
+	b.store, err = cloud.NewStore(url, cloud.Messages{})
+	require.NoError(t, err)
+	m := b.direct().mount()
+	require.NoError(t, m.mkdir("tmp"))
+	for _, name := range []string{"tmp/model", "tmp/done", "tmp/notes"} {
+		require.NoError(t, m.writeFile(name, replacing, "data"))
+	}
+	require.ErrorIs(t, m.rename("tmp", "step"), syscall.EIO)
+	require.Equal(t, []string{"tmp/done", "tmp/model"}, b.Keys("tmp/"))
+	require.Len(t, b.Keys("step/"), 3)
+}
+
 func TestDirectoryWithASkippedNameIsNotRenamed(t *testing.T) {
 	b := startBucket(t)
 	b.Put("dir/f", nil)

@@ -482,24 +482,12 @@ func (t tree) renameDirInOrder(from, to string) error {
 		}
 		return err
 	}
-	removeCopied := func(item *kvd.Item) error {
-		if item.Version == 0 {
-			return nil
-		}
-		return t.removeItem(*item)
-	}
-	stages := renameStages(items)
-	for _, stage := range stages {
+	for _, stage := range renameStages(items) {
 		if err := inParallel(stage, copyItem); err != nil {
 			return err
 		}
 	}
-	for _, stage := range slices.Backward(stages) {
-		if err := inParallel(stage, removeCopied); err != nil {
-			return err
-		}
-	}
-	return nil
+	return t.removeCopied(slices.DeleteFunc(items, func(item kvd.Item) bool { return item.Version == 0 }))
 }
 
 // copyItem copies a listed key to the key to, and preserves its modification time. It sets
@@ -521,14 +509,16 @@ func (t tree) copyItem(item *kvd.Item, to string) error {
 	}
 }
 
-// removeItem deletes a listed key. If the key has changed or disappeared since it was listed,
-// removeItem leaves it alone and returns nil.
-func (t tree) removeItem(item kvd.Item) error {
-	ctx, cancel := t.context()
-	defer cancel()
-	_, err := t.client.Delete(ctx, item.Key, core.IfUnchanged(item.Version))
-	if errors.Is(err, kvd.ErrConflict) || errors.Is(err, kvd.ErrNotFound) {
-		return nil
+// removeCopied deletes the sources of a rename, a stage at a time. It stops at a file that has been rewritten
+// since it was copied, which may be a completion marker.
+func (t tree) removeCopied(items []kvd.Item) error {
+	for i := 1; i < len(items); i++ {
+		items[i].JoinsWave = items[i].WriteOrder == items[i-1].WriteOrder
+	}
+	err := t.client.DeleteNewestFirst(context.Background(), items, func(kvd.Item) {})
+	if errors.Is(err, kvd.ErrConflict) {
+		// The cause is not wrapped, because a conflict would be reported as a destination that exists.
+		return fmt.Errorf("the destination is complete, but the older files of the source remain: %v", err)
 	}
 	return err
 }
