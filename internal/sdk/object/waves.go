@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -31,9 +32,20 @@ import (
 // The upload queue orders a delete after all changes that were acknowledged before the delete arrived, which
 // would divide a large wave again. Each delete therefore names the version after which it is ordered. That is
 // the newest delete of the wave before, so a wave takes one step through the queue.
+//
+// A cluster acknowledges a delete long before the origin gets it, so another program can still replace a marker
+// when the deletes of its data are queued behind it. The condition of a delete must therefore hold in the origin
+// too, and a conflict there stops the queue. The oldest wave is exempt, because no file depends on it. The
+// cluster drops such a delete if its object has been replaced.
 
-// parallelDeletes is the number of deletes that a wave has in flight to a cluster.
-const parallelDeletes = 256
+const (
+	// parallelDeletes is the number of deletes that a wave has in flight.
+	parallelDeletes = 256
+	// maxListingAge is how long a delete through a cluster relies on the listing for the key's version. After
+	// that, it asks the origin again, so that a key which was replaced long ago fails the call instead of
+	// stopping the queue.
+	maxListingAge = 10 * time.Second
+)
 
 // A wave summarizes the spans of some concurrent writes. The zero value accepts no further write.
 type wave struct {
@@ -63,18 +75,24 @@ func (w *wave) join(span origin.WriteSpan) bool {
 func (ns *Namespace) DeleteNewestFirst(
 	ctx context.Context, prefix []byte, items []kvd.Item, deleted func(kvd.Item),
 ) error {
-	d := waveDeleter{ns: ns, prefix: prefix, deleted: deleted}
+	d := waveDeleter{ns: ns.CacheListings(maxListingAge), prefix: prefix, deleted: deleted}
 	for len(items) > 0 {
-		start := len(items) - 1
-		for start > 0 && (items[start].JoinsWave || chaos.Broken(chaos.DeleteAllAtOnce)) {
-			start--
-		}
-		if err := d.deleteWave(ctx, items[start:]); err != nil {
+		older, newest := cutNewestWave(items)
+		if err := d.deleteWave(ctx, newest, older); err != nil {
 			return err
 		}
-		items = items[:start]
+		items = older
 	}
 	return nil
+}
+
+// cutNewestWave divides items into the last wave and all before it.
+func cutNewestWave(items []kvd.Item) (older, newest []kvd.Item) {
+	start := max(len(items)-1, 0)
+	for start > 0 && (items[start].JoinsWave || chaos.Broken(chaos.DeleteAllAtOnce)) {
+		start--
+	}
+	return items[:start], items[start:]
 }
 
 // A waveDeleter deletes one wave after the other.
@@ -87,14 +105,15 @@ type waveDeleter struct {
 	after uint64
 }
 
-func (d *waveDeleter) deleteWave(ctx context.Context, items []kvd.Item) error {
+// deleteWave deletes the items of a wave. older has the items of all waves that are to follow.
+func (d *waveDeleter) deleteWave(ctx context.Context, items, older []kvd.Item) error {
 	var (
 		mu        sync.Mutex
 		newest    uint64 // the highest version of the wave's deletes
 		anyAbsent bool
 	)
 	remove := func(it kvd.Item, after uint64) error {
-		opts := WriteOptions{IfVersion: it.Version, orderedAfter: after}
+		opts := WriteOptions{IfVersion: it.Version, InOrigin: d.ns.hasQueue() && len(older) > 0, orderedAfter: after}
 		version, err := d.ns.Delete(ctx, slices.Concat(d.prefix, it.Key), opts)
 		mu.Lock()
 		defer mu.Unlock()

@@ -122,6 +122,19 @@ func (w *waveFixture) putConcurrently(dir string, files int) {
 	}
 }
 
+// holdUploads queues a write that the bucket does not get, and that later changes wait for, until release is called.
+func (w *waveFixture) holdUploads() (release func()) {
+	released := make(chan struct{})
+	w.route.Store(new(func(r s3test.Request) {
+		if r.Key == "slow" && r.Size > 0 {
+			<-released
+		}
+	}))
+	_, err := w.job.Put(w.ctx, []byte("slow"), []byte("unrelated"))
+	require.NoError(w, err)
+	return func() { close(released) }
+}
+
 func (w *waveFixture) flush() { require.NoError(w, w.job.Flush(w.ctx, nil, nil)) }
 
 func (w *waveFixture) list(prefix string) []kvd.Item {
@@ -237,20 +250,14 @@ func TestLargeFileBeginsWhenOpenedOnlyIfNew(t *testing.T) {
 // The marker's second write is merged into a change that was queued before the data was written.
 func TestMergedWriteJoinsNoWave(t *testing.T) {
 	withWaves(t, func(w *waveFixture) {
-		release := make(chan struct{})
-		w.route.Store(new(func(r s3test.Request) {
-			if r.Key == "slow" && r.Size > 0 {
-				<-release
-			}
-		}))
 		closeData := w.open("step/d")
-		w.put("slow")
+		release := w.holdUploads()
 		w.put("step/m")
 		closeData()
 		time.Sleep(time.Second)
 		w.put("step/m")
 		assert.Equal(w, "d|m", w.waves("step/"))
-		close(release)
+		release()
 		w.flush()
 		assert.Equal(w, "d|m", w.waves("step/"))
 	})
@@ -266,6 +273,59 @@ func TestRewrittenKeyStopsLaterWaves(t *testing.T) {
 		err := w.job.DeleteNewestFirst(w.ctx, items, func(it kvd.Item) { assert.Fail(w, "deleted", "%s", it.Key) })
 		require.ErrorIs(w, err, kvd.ErrConflict)
 		assert.Len(w, w.list("step/"), ranks+1)
+	})
+}
+
+// The call has returned by the time that the cluster finds another program's marker.
+func TestMarkerReplacedInTheBucketStopsQueuedWaves(t *testing.T) {
+	withWaves(t, func(w *waveFixture) {
+		const ranks = 8
+		w.putConcurrently("step/", ranks)
+		w.put("step/done")
+		w.flush()
+		release := w.holdUploads()
+		_, err := w.job.DeletePrefix(w.ctx, []byte("step/"))
+		require.NoError(w, err)
+		w.bucket.Put("step/done", []byte("theirs"))
+		release()
+
+		err = w.job.Flush(w.ctx, nil, nil)
+		require.ErrorIs(w, err, kvd.ErrOriginConflict)
+		assert.ErrorContains(w, err, "step/done")
+		assert.Len(w, w.bucket.Keys("step/"), ranks+1)
+
+		require.NoError(w, w.job.Resolve(w.ctx, []byte("step/done"), core.Overwrite))
+		w.flush()
+		assert.Empty(w, w.bucket.Keys("step/"))
+	})
+}
+
+func TestReplacedFileOfTheOldestWaveStopsNoUpload(t *testing.T) {
+	withWaves(t, func(w *waveFixture) {
+		w.putConcurrently("step/", 8)
+		w.put("step/done")
+		w.flush()
+		release := w.holdUploads()
+		_, err := w.job.DeletePrefix(w.ctx, []byte("step/"))
+		require.NoError(w, err)
+		w.bucket.Put("step/3", []byte("theirs"))
+		release()
+		w.flush()
+		assert.Equal(w, []string{"step/3"}, w.bucket.Keys("step/"))
+	})
+}
+
+func TestOldListingIsCheckedBeforeADeleteIsQueued(t *testing.T) {
+	withWaves(t, func(w *waveFixture) {
+		w.put("step/data")
+		w.put("step/done")
+		w.flush()
+		items := w.list("step/")
+		w.bucket.Put("step/done", []byte("theirs"))
+		time.Sleep(11 * time.Second)
+		require.ErrorIs(w, w.job.DeleteNewestFirst(w.ctx, items, func(kvd.Item) {}), kvd.ErrConflict)
+		w.flush()
+		assert.Len(w, w.bucket.Keys("step/"), 2)
 	})
 }
 

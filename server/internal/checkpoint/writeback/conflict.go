@@ -103,6 +103,9 @@ func (o observedObject) conflict(now time.Time) error {
 		return fmt.Errorf("%w, or by a later change that this cluster does not know of", origin.ErrConflict)
 	case o.isKnown():
 		return nil
+	case condition == kvdv1.Change_CONDITION_KNOWN && o.change.Delete:
+		because = "this delete has a condition (if the new object is a completion marker that you need, first copy " +
+			"its checkpoint within the origin, because deletes of its files may be waiting for this one)"
 	case condition == kvdv1.Change_CONDITION_KNOWN:
 		because = "this change has a condition"
 	case o.current.Version == "":
