@@ -93,6 +93,7 @@ type Direct struct {
 	cfg      DirectConfig
 	origin   *Origin
 	newFence func() Fence // nil unless SetFence was called
+	log      *directLog
 	// These divide the memory budget, in bytes. See DirectConfig.Window.
 	unsent, inFlight *semaphore.Weighted
 
@@ -114,6 +115,7 @@ func OpenDirect(store Store, cfg DirectConfig) (*Direct, error) {
 	d := &Direct{
 		cfg:      cfg,
 		origin:   o,
+		log:      newDirectLog(),
 		unsent:   semaphore.NewWeighted(cfg.Window),
 		inFlight: semaphore.NewWeighted(2 * cfg.Window),
 	}
@@ -188,6 +190,15 @@ func (d *Direct) WriteID(ctx context.Context, key string) (writeID string, err e
 	return writeID, err
 }
 
+// InspectAhead returns the [Write.Inspected] for a change of key that is about to be made. The result may be nil.
+func (d *Direct) InspectAhead(ctx context.Context, key string) (inspection *Inspection) {
+	_ = d.step(ctx, func(ctx context.Context) error { // the change's own inspection reports any error
+		inspection = NewInspection(d.origin.Inspect(ctx, key))
+		return nil
+	})
+	return inspection
+}
+
 // List is like [Origin.List] or, for a shallow query, [Origin.ListDir].
 func (d *Direct) List(ctx context.Context, q Query) iter.Seq2[Object, error] {
 	return d.ListPage(ctx, q, nil)
@@ -216,6 +227,7 @@ func (d *Direct) ListPage(ctx context.Context, q Query, kept *KeptScan) iter.Seq
 
 // Delete deletes w.Key, and reports whether it may have existed. It calls w.Approve only if it does.
 func (d *Direct) Delete(ctx context.Context, w Write) (found bool, err error) {
+	w.NoSpan = true
 	w = d.prepare(w)
 	approve := w.Approve
 	w.Approve = func(current Object, writeID string) error {
@@ -255,7 +267,7 @@ func (d *Direct) checkCondition(ctx context.Context, w Write) error {
 
 // prepare returns a caller's Write as the Origin needs it.
 func (d *Direct) prepare(w Write) Write {
-	w.ID = NewDirectWriteID()
+	w.ID, w.index = d.newWriteID(w)
 	w.Replaces = ""
 	w.retryUncertain = true
 	if w.Approve == nil {
@@ -348,6 +360,7 @@ func (c *directChange) record(err error) {
 func (d *Direct) commit(ctx context.Context, c *directChange, publish func(context.Context, Write) error) error {
 	ctx = d.BeginChange(ctx)
 	w := c.write
+	defer d.log.acknowledge(w.index)
 	w.Approve = c.approve
 	w.attempted = c.record
 	if !isHidden(w.Key) {
@@ -440,6 +453,7 @@ type directUpload struct {
 }
 
 func (d *Direct) createUpload(ctx context.Context, w Write) (*directUpload, error) {
+	w.NoSpan = w.NoSpan || w.OrderedByCommit
 	u := &directUpload{direct: d, write: d.prepare(w)}
 	u.write.ID += startSuffix
 	err := d.step(ctx, func(ctx context.Context) (err error) {

@@ -76,6 +76,14 @@ type Write struct {
 	// AtMostOnce keeps a [Direct] from repeating a request that may have taken effect, if the key has
 	// changed since.
 	AtMostOnce bool
+	// NoSpan keeps a [Direct] from recording the write as concurrent with any other.
+	NoSpan bool
+	// OrderedByCommit means that the write must follow all that have returned before its commit. A [Direct] must
+	// choose the span of a multipart upload before it knows those, so such an upload gets none.
+	OrderedByCommit bool
+	// Began, if set, is the result of [Direct.Acknowledged] when the bulk operation of this write began. Without
+	// it, the write begins when it is committed, or when its multipart upload is created.
+	Began uint64
 	// Source is the key that the object is a copy of, if any. A directory gives a new file the permissions
 	// of that one.
 	Source string
@@ -102,13 +110,28 @@ type Write struct {
 	// replacesAny means that the caller has set no condition, so a role that may not read can make the write.
 	replacesAny bool
 	attempted   func(error) // if set, takes the outcome of each request that can change the key
+	index       uint64      // in the directLog; zero for a write without a span
 }
 
-// An Inspection is an earlier result of [Origin.Inspect].
+// An Inspection is an earlier result of [Origin.Inspect]. In a series of deletes, it lets each key be inspected
+// while the previous delete is in flight.
 type Inspection struct {
-	Object  Object // its Version is empty if the key does not exist
-	WriteID string
-	Expires time.Time
+	object  Object // its Version is empty if the key does not exist
+	writeID string
+	expires time.Time
+}
+
+// maxInspectionAge limits how long a change may have waited for its turn since its Inspection ended. A service
+// that ignores conditions loses what another program writes in that time.
+const maxInspectionAge = 250 * time.Millisecond
+
+// NewInspection takes the results of an Inspect that has just returned. It returns nil if that call has failed,
+// which leaves the error to the change's own inspection.
+func NewInspection(obj Object, writeID string, err error) *Inspection {
+	if err != nil && !errors.Is(err, ErrNotFound) {
+		return nil
+	}
+	return &Inspection{object: obj, writeID: writeID, expires: time.Now().Add(maxInspectionAge)}
 }
 
 // An Upload collects the parts of an object, which stay invisible until it is completed. Any node can
@@ -415,9 +438,9 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 			c.assumeAbsent = false
 			return Object{}, "", o.checkMark(ctx, c.Key)
 		}
-		if earlier := c.Inspected; earlier != nil && time.Now().Before(earlier.Expires) {
+		if earlier := c.Inspected; earlier != nil && time.Now().Before(earlier.expires) {
 			c.Inspected = nil
-			return earlier.Object, earlier.WriteID, nil
+			return earlier.object, earlier.writeID, nil
 		}
 		return o.inspect(ctx, c.Key)
 	}

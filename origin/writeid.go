@@ -12,7 +12,7 @@ import (
 // A direct write is one that a client sends to the origin itself, without a cluster. Its ID joins
 // directPrefix, a random writer ID that identifies the process, and the write time in Unix
 // nanoseconds. A multipart upload needs its ID when it begins, which may be long before it is
-// committed, so its ID also has startSuffix.
+// committed, so its ID also has startSuffix. The writer ID may end in a span (direct_spans.go).
 const (
 	directPrefix = "direct-"
 	startSuffix  = "-start"
@@ -26,7 +26,10 @@ var directWriter struct {
 
 // NewDirectWriteID returns the [Write.ID] for a direct write. The write times of one process
 // increase strictly, even if its clock is set back.
-func NewDirectWriteID() string {
+func NewDirectWriteID() string { return newDirectWriteID("") }
+
+// newDirectWriteID is like NewDirectWriteID for a write with an encoded span, which may be empty.
+func newDirectWriteID(span string) string {
 	w := &directWriter
 	w.Lock()
 	defer w.Unlock()
@@ -34,7 +37,7 @@ func NewDirectWriteID() string {
 		w.id = rand.Text()
 	}
 	w.lastTime = max(w.lastTime+1, time.Now().UnixNano())
-	return fmt.Sprintf("%s%s-%d", directPrefix, w.id, w.lastTime)
+	return fmt.Sprintf("%s%s%s-%d", directPrefix, w.id, span, w.lastTime)
 }
 
 // DirectWriteTime returns the write time in a result of [NewDirectWriteID], by the writer's clock.

@@ -6,9 +6,12 @@ import (
 	"strings"
 )
 
-// A WriteSpan records when a cluster's write began and ended, as indexes in the log of its upload queue.
-// It is stored at the end of the write's ID. Builds that do not know of spans ignore it when they parse
-// the ID, but do not recognize the object as the result of a write that they have queued.
+// A WriteSpan records when a write began and ended, as indexes in a log of writes. Two writes of one log were
+// concurrent if each began before the other's index. The span is stored in the write's ID.
+//
+// A cluster uses the log of its upload queue, and appends the span to the ID. Builds that do not know of spans
+// ignore it when they parse the ID, but do not recognize the object as the result of a write that they have
+// queued. A [Direct] numbers its own writes (see directLog).
 type WriteSpan struct {
 	// Log identifies the log. Only the spans of one log can be compared.
 	Log uint64
@@ -25,19 +28,24 @@ const (
 
 // WithSpan returns the stored form of an ID with a span, for the object at url. The span ends at id.Version.
 func (id ClusterWriteID) WithSpan(log, began uint64, url string) string {
-	return id.String() + spanSeparator + fmt.Sprintf(spanFormat, log, began, crc32.ChecksumIEEE([]byte(url)))
+	return id.String() + spanSeparator + fmt.Sprintf(spanFormat, log, began, urlChecksum(url))
 }
+
+func urlChecksum(url string) uint32 { return crc32.ChecksumIEEE([]byte(url)) }
 
 // ParseWriteSpan returns the span in the write ID of the object at url, if it has one. A program that copies an
 // object with its metadata also copies the span, which says nothing about the copy. The span therefore counts
 // only at its original URL.
 func ParseWriteSpan(writeID, url string) (WriteSpan, bool) {
+	if strings.HasPrefix(writeID, directPrefix) {
+		return parseDirectSpan(writeID, url)
+	}
 	base, stored, _ := strings.Cut(writeID, spanSeparator)
 	id, ok := ParseClusterWriteID(base)
 	span := WriteSpan{Committed: id.Version}
 	var checksum uint32
 	_, err := fmt.Sscanf(stored, spanFormat, &span.Log, &span.Began, &checksum)
-	if !ok || err != nil || checksum != crc32.ChecksumIEEE([]byte(url)) {
+	if !ok || err != nil || checksum != urlChecksum(url) {
 		return WriteSpan{}, false
 	}
 	return span, true

@@ -46,7 +46,7 @@ func (c *Client) Timeline() kvd.Timeline {
 //
 // Objects of which the cluster has no record are placed by their time in the origin, and the write IDs in
 // kvd's metadata break ties. Another program's objects have no such IDs. Items whose order remains unknown
-// have the same [kvd.Item.WriteOrder], which here counts from 1. So do the items of a wave, which a cluster has
+// have the same [kvd.Item.WriteOrder], which here counts from 1. So do the items of a wave, which kvd has
 // recorded as written concurrently.
 //
 // If include is not nil, it selects the keys to return. ListInWriteOrder also describes the names under

@@ -51,13 +51,14 @@ func fromCommit(err error) error {
 // and conditional writes. The exception is core.IfUnchanged(0), whose only purpose is to avoid
 // overwriting a file that someone else has created.
 func (o *WriteOptions) atMostOnce() bool {
-	isLog := o.Log != nil && *o.Log
-	return o.IfVersion != 0 || (o.IfAbsent && (o.InOrigin || isLog))
+	return o.IfVersion != 0 || (o.IfAbsent && (o.InOrigin || o.isLog()))
 }
 
-// directWrite returns the request for a change of a key. It refuses the options that a cluster
+func (o *WriteOptions) isLog() bool { return o.Log != nil && *o.Log }
+
+// newWrite returns the request for a change of a key. It refuses the options that a cluster
 // refuses for an origin.
-func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
+func (d directDestination) newWrite(key []byte, opts WriteOptions) (origin.Write, error) {
 	if opts.TTL != 0 {
 		return origin.Write{}, fmt.Errorf("%w: the objects of a bucket cannot expire; omit the TTL", kvd.ErrInvalid)
 	}
@@ -71,6 +72,14 @@ func directWrite(key []byte, opts WriteOptions) (origin.Write, error) {
 		ContentType: opts.Attributes.ContentType,
 		Metadata:    opts.Attributes.Metadata,
 		Headers:     opts.Attributes.Headers,
+		Inspected:   opts.inspected,
+		NoSpan:      opts.isLog(), // later files may depend on a log's earlier lines
+
+		OrderedByCommit: opts.OrderedByCommit,
+	}
+	if g := opts.Group; g != nil {
+		g.after.CompareAndSwap(0, d.origin.Acknowledged())
+		w.Began = g.after.Load()
 	}
 	if opts.conditional() {
 		w.RequireCondition = opts.InOrigin
@@ -106,7 +115,7 @@ func (d directDestination) put(ctx context.Context, p put, value []byte) (versio
 }
 
 func (d directDestination) create(ctx context.Context, p *put) (draft, error) {
-	w, err := directWrite(p.key, p.WriteOptions)
+	w, err := d.newWrite(p.key, p.WriteOptions)
 	if err != nil {
 		return nil, fmt.Errorf("put: %w", err)
 	}
@@ -216,7 +225,7 @@ func (d directDestination) copy(ctx context.Context, c *copyCall, source *Reader
 	if c.touches() {
 		return d.touch(p, source)
 	}
-	w, err := directWrite(p.key, p.WriteOptions)
+	w, err := d.newWrite(p.key, p.WriteOptions)
 	if err := cmp.Or(err, checkMarkerSize(p.key, source.Size())); err != nil {
 		return Info{}, err
 	}
@@ -229,7 +238,7 @@ func (d directDestination) copy(ctx context.Context, c *copyCall, source *Reader
 
 // touch changes the modification time that this client reports for the value that r reads.
 func (d directDestination) touch(p *put, r *Reader) (Info, error) {
-	_, err := directWrite(p.key, WriteOptions{TTL: p.TTL})
+	_, err := d.newWrite(p.key, WriteOptions{TTL: p.TTL})
 	if err := cmp.Or(err, p.approve(r.info.Version)); err != nil {
 		return Info{}, err
 	}
@@ -244,7 +253,7 @@ func (d directDestination) touch(p *put, r *Reader) (Info, error) {
 const deletionVersion = 2
 
 func (d directDestination) delete(ctx context.Context, key []byte, opts WriteOptions) (uint64, error) {
-	w, err := directWrite(key, opts)
+	w, err := d.newWrite(key, opts)
 	if err != nil {
 		return 0, fmt.Errorf("delete: %w", err)
 	}

@@ -13,10 +13,12 @@ import (
 //
 // A group therefore commits one put alone. Its other puts follow only the changes that precede that put, which
 // include all changes that were acknowledged before the operation began.
+//
+// Without a cluster, no put waits for another. The group only makes their spans begin together.
 type WriteGroup struct {
 	begun     atomic.Bool
 	firstDone chan struct{}
-	after     atomic.Uint64 // zero until a put has succeeded
+	after     atomic.Uint64 // a version or an origin.Write.Began; zero until it is known
 }
 
 // NewWriteGroup returns a group without puts.

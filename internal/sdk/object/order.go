@@ -32,7 +32,7 @@ import (
 //     Records thus always keep the order of the log.
 
 // parallelWriteIDs is the number of objects whose write IDs a direct namespace requests at once.
-const parallelWriteIDs = 32
+const parallelWriteIDs = parallelDeletes
 
 // A writeIDFinder is the finder of a namespace whose objects kvd may have written.
 type writeIDFinder interface {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"sync"
 	"time"
@@ -21,13 +22,14 @@ import (
 // the origin before them. Files that were written concurrently cannot depend on each other in that way. We call
 // such a group a wave. For example, the shards of 256 ranks form a few waves, and their marker forms another.
 //
-//  1. A cluster stores a span with each object, which has the log indexes at which the write began and was
-//     committed (see package writeback). Times, names and sizes say nothing about concurrency.
+//  1. Each object is stored with an origin.WriteSpan, which says when its write began and was committed. A
+//     cluster takes those from its log, and a client without a cluster numbers its own writes. Times, names and
+//     sizes say nothing about concurrency.
 //  2. ListInWriteOrder goes through the files from the oldest. A file joins the current wave if its span overlaps
 //     the spans of all files in that wave. Any other file, with or without a span, begins a new wave. A wave
 //     thus only joins neighbors in the order of writes.
 //  3. DeleteNewestFirst deletes the files of the newest wave concurrently, and then goes on to the previous
-//     wave. If any delete fails, no further wave begins.
+//     wave. If any delete fails, no further wave begins. CopyOldestFirst goes the other way.
 //
 // The upload queue orders a delete after all changes that were acknowledged before the delete arrived, which
 // would divide a large wave again. Each delete therefore names the version after which it is ordered. That is
@@ -37,10 +39,15 @@ import (
 // when the deletes of its data are queued behind it. The condition of a delete must therefore hold in the origin
 // too, and a conflict there stops the queue. The oldest wave is exempt, because no file depends on it. The
 // cluster drops such a delete if its object has been replaced.
+//
+// Without a cluster, the client inspects each key before it deletes the object. It inspects the keys of the next
+// wave while the deletes of the current wave are in flight, so that a series takes one round trip for each file.
 
 const (
 	// parallelDeletes is the number of deletes that a wave has in flight.
 	parallelDeletes = 256
+	// parallelCopies is lower, because the bytes of a copy may pass through the client.
+	parallelCopies = 128
 	// maxListingAge is how long a delete through a cluster relies on the listing for the key's version. After
 	// that, it asks the origin again, so that a key which was replaced long ago fails the call instead of
 	// stopping the queue.
@@ -70,12 +77,49 @@ func (w *wave) join(span origin.WriteSpan) bool {
 	return true
 }
 
+// CopyOldestFirst calls copyItem with each item of ListInWriteOrder, concurrently within a wave. Each wave has a
+// WriteGroup, so that its copies form a wave again.
+func CopyOldestFirst(items []kvd.Item, copyItem func(*kvd.Item, *WriteGroup) error) error {
+	for len(items) > 0 {
+		end := 1
+		for end < len(items) && items[end].JoinsWave {
+			end++
+		}
+		group := NewWriteGroup()
+		err := inParallel(slices.All(items[:end]), parallelCopies, func(i int) error { return copyItem(&items[i], group) })
+		if err != nil {
+			return err
+		}
+		items = items[end:]
+	}
+	return nil
+}
+
+// inParallel calls do with the index of each item. After an error, it starts no further call. It lets those in
+// flight finish, so that the caller learns their outcomes.
+func inParallel(items iter.Seq2[int, kvd.Item], limit int, do func(int) error) error {
+	calls, failed := errgroup.WithContext(context.Background())
+	calls.SetLimit(limit)
+	for i := range items {
+		calls.Go(func() error {
+			if failed.Err() != nil {
+				return nil
+			}
+			return do(i)
+		})
+	}
+	return calls.Wait()
+}
+
 // DeleteNewestFirst deletes the listed versions of some items of ListInWriteOrder, whose keys are relative to
 // prefix. It calls deleted, never concurrently, with each item that still existed.
 func (ns *Namespace) DeleteNewestFirst(
 	ctx context.Context, prefix []byte, items []kvd.Item, deleted func(kvd.Item),
 ) error {
 	d := waveDeleter{ns: ns.CacheListings(maxListingAge), prefix: prefix, deleted: deleted}
+	defer d.inspecting.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 	for len(items) > 0 {
 		older, newest := cutNewestWave(items)
 		if err := d.deleteWave(ctx, newest, older); err != nil {
@@ -103,6 +147,26 @@ type waveDeleter struct {
 	// after is a version up to which the upload queue has all changes that must precede the next wave. It is
 	// zero if no such version is known.
 	after uint64
+
+	ahead      map[string]func() *origin.Inspection // of the next wave's keys; see inspectAhead
+	inspecting sync.WaitGroup
+}
+
+// inspectAhead starts to inspect the keys with which a direct namespace will begin a wave. It returns, for each
+// of those keys, a function that waits for the result.
+func (d *waveDeleter) inspectAhead(ctx context.Context, items []kvd.Item) map[string]func() *origin.Inspection {
+	if d.ns.direct == nil {
+		return nil
+	}
+	results := map[string]func() *origin.Inspection{}
+	for _, it := range items[max(len(items)-parallelDeletes, 0):] {
+		inspect := sync.OnceValue(func() *origin.Inspection {
+			return d.ns.direct.origin.InspectAhead(ctx, string(d.prefix)+string(it.Key))
+		})
+		d.inspecting.Go(func() { inspect() })
+		results[string(it.Key)] = inspect
+	}
+	return results
 }
 
 // deleteWave deletes the items of a wave. older has the items of all waves that are to follow.
@@ -112,8 +176,14 @@ func (d *waveDeleter) deleteWave(ctx context.Context, items, older []kvd.Item) e
 		newest    uint64 // the highest version of the wave's deletes
 		anyAbsent bool
 	)
+	inspections := d.ahead
+	_, next := cutNewestWave(older)
+	d.ahead = d.inspectAhead(ctx, next)
 	remove := func(it kvd.Item, after uint64) error {
 		opts := WriteOptions{IfVersion: it.Version, InOrigin: d.ns.hasQueue() && len(older) > 0, orderedAfter: after}
+		if inspection, ok := inspections[string(it.Key)]; ok {
+			opts.inspected = inspection()
+		}
 		version, err := d.ns.Delete(ctx, slices.Concat(d.prefix, it.Key), opts)
 		mu.Lock()
 		defer mu.Unlock()
@@ -140,21 +210,7 @@ func (d *waveDeleter) deleteWave(ctx context.Context, items, older []kvd.Item) e
 		items = items[:last]
 		d.after = max(newest, 1) - 1
 	}
-	// A failure lets the deletes in flight finish, so that the caller learns their outcomes.
-	deletes, failed := errgroup.WithContext(context.Background())
-	deletes.SetLimit(parallelDeletes)
-	if !d.ns.hasQueue() {
-		deletes.SetLimit(maxDirectRequests)
-	}
-	for _, it := range slices.Backward(items) {
-		deletes.Go(func() error {
-			if failed.Err() != nil {
-				return nil
-			}
-			return remove(it, d.after)
-		})
-	}
-	err := deletes.Wait()
+	err := inParallel(slices.Backward(items), parallelDeletes, func(i int) error { return remove(items[i], d.after) })
 	d.after = newest
 	if anyAbsent {
 		// Another client has deleted a key, which may be a marker. That delete may still be queued, and its

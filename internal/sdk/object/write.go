@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/backoff"
 	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/write"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -73,8 +74,9 @@ type WriteOptions struct {
 	ExpectedSize    int64
 	Rewindable      bool
 
-	expires      time.Time // inherited from an existing value; replaces TTL
-	orderedAfter uint64    // see kvdv1.DeleteRequest.OrderedAfter
+	expires      time.Time          // inherited from an existing value; replaces TTL
+	orderedAfter uint64             // see kvdv1.DeleteRequest.OrderedAfter
+	inspected    *origin.Inspection // see origin.Write.Inspected
 }
 
 // check returns kvd.ErrInvalid if the options cannot be used for any write.
@@ -216,7 +218,7 @@ func (ns *Namespace) PutMany(ctx context.Context, entries []kvd.Entry, opts Writ
 	if d, ok := ns.destination.(evictableDestination); ok {
 		return d.putMany(ctx, entries, opts)
 	}
-	if ns.hasQueue() {
+	if ns.WritesBack() {
 		opts.Group = NewWriteGroup()
 	}
 	list := &write.List{Entries: entries, Template: ns.putTemplate(ctx, &opts, nil)}

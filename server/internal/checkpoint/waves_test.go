@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -40,7 +41,31 @@ type waveFixture struct {
 	acked map[string]int
 }
 
+// withWaves gives f a job that writes through a cluster.
 func withWaves(t *testing.T, f func(*waveFixture)) {
+	runWaves(t, f, func(t *testing.T, store origin.Store) core.Config {
+		cluster := servertest.StartWritableWithConfig(t, 1, 0, func(cfg *server.Config) {
+			cfg.Stores = append(cfg.Stores, store)
+			cfg.IdleTime = servertest.IdleTime
+		})
+		return cluster.ClientConfig
+	})
+}
+
+// withDirectWaves gives f a job without a cluster.
+func withDirectWaves(t *testing.T, f func(*waveFixture)) {
+	runWaves(t, f, func(_ *testing.T, store origin.Store) core.Config {
+		return core.Config{Direct: &core.DirectConfig{Store: store, Changed: func(string) {}}}
+	})
+}
+
+// withEitherWaves runs f with and without a cluster.
+func withEitherWaves(t *testing.T, f func(*waveFixture)) {
+	t.Run("cluster", func(t *testing.T) { withWaves(t, f) })
+	t.Run("direct", func(t *testing.T) { withDirectWaves(t, f) })
+}
+
+func runWaves(t *testing.T, f func(*waveFixture), start func(*testing.T, origin.Store) core.Config) {
 	servertest.Virtual(t, func(t *testing.T) {
 		w := &waveFixture{T: t, ctx: t.Context(), bucket: &s3test.Memory{}}
 		w.began = map[string]int{}
@@ -63,11 +88,7 @@ func withWaves(t *testing.T, f func(*waveFixture)) {
 				assert.False(t, tracked && !exists && present[other] && acked < began, "%s has outlasted %s", other, key)
 			}
 		})
-		cluster := servertest.StartWritableWithConfig(t, 1, 0, func(cfg *server.Config) {
-			cfg.Stores = append(cfg.Stores, store)
-			cfg.IdleTime = servertest.IdleTime
-		})
-		w.config = cluster.ClientConfig
+		w.config = start(t, store)
 		w.config.Namespace = servertest.BucketURL
 		w.config.Writable = true
 		w.dial()
@@ -186,7 +207,7 @@ func TestDeleteReversesTheOrderOfWrites(t *testing.T) {
 		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			withWaves(t, func(w *waveFixture) {
+			withEitherWaves(t, func(w *waveFixture) {
 				random := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 				// Each job saves checkpoints, and the jobs overlap at random.
 				var jobs sync.WaitGroup
@@ -215,7 +236,7 @@ func TestDeleteReversesTheOrderOfWrites(t *testing.T) {
 }
 
 func TestRoundTripsOfDeletes(t *testing.T) {
-	withWaves(t, func(w *waveFixture) {
+	withEitherWaves(t, func(w *waveFixture) {
 		const files = 40
 		for i := range files {
 			w.put(fmt.Sprint("series/", i))
@@ -231,6 +252,63 @@ func TestRoundTripsOfDeletes(t *testing.T) {
 		assert.Less(w, time.Since(start), files/2*roundTrip, "the uploads must be concurrent too")
 		assert.Less(w, w.deleteAll("ranks/", files+1), 0.5*files)
 	})
+}
+
+func TestCopiesFormTheSameWaves(t *testing.T) {
+	withEitherWaves(t, func(w *waveFixture) {
+		const ranks = 200 // more than are copied at once
+		w.put("temp/config")
+		w.putConcurrently("temp/", ranks)
+		w.put("temp/done")
+		w.flush()
+		start := time.Now()
+		err := core.CopyOldestFirst(w.list("temp/"), func(item *kvd.Item, inWave core.WriteOption) error {
+			target := strings.Replace(string(item.Key), "temp/", "step/", 1)
+			_, err := w.job.Copy(w.ctx, item.Key, []byte(target), inWave)
+			return err
+		})
+		require.NoError(w, err)
+		w.flush()
+		assert.Less(w, time.Since(start), ranks/2*roundTrip)
+		assert.Regexp(w, `^config\|\d+\|done$`, w.waves("step/"))
+		assert.Len(w, w.bucket.Keys("step/"), ranks+2)
+	})
+}
+
+// Nothing tells whether one client has waited for the other.
+func TestDirectWritesOfTwoClientsShareNoWave(t *testing.T) {
+	withDirectWaves(t, func(w *waveFixture) {
+		first := w.job
+		defer func() { _ = first.Close() }()
+		w.put("step/data")
+		w.dial()
+		w.put("step/done")
+		assert.Equal(w, "data|done", w.waves("step/"))
+	})
+}
+
+func TestDirectWriteThatMayFollowOthersJoinsNoWave(t *testing.T) {
+	for name, c := range map[string]struct {
+		option core.WriteOption
+		want   string
+	}{
+		"ordinary":          {want: "dm"},
+		"log":               {option: core.AsLog(true), want: "d|m"},
+		"ordered by commit": {option: core.OrderedByCommit(), want: "d|m"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withDirectWaves(t, func(w *waveFixture) {
+				marker, err := w.job.Create(w.ctx, []byte("step/m"), c.option)
+				require.NoError(w, err)
+				_, err = marker.Write(make([]byte, 3*origin.PartSize(0)))
+				require.NoError(w, err)
+				w.put("step/d")
+				time.Sleep(time.Second)
+				require.NoError(w, marker.Close())
+				assert.Equal(w, c.want, w.waves("step/"))
+			})
+		})
+	}
 }
 
 func TestLargeFileBeginsWhenOpenedOnlyIfNew(t *testing.T) {
@@ -264,7 +342,7 @@ func TestMergedWriteJoinsNoWave(t *testing.T) {
 }
 
 func TestRewrittenKeyStopsLaterWaves(t *testing.T) {
-	withWaves(t, func(w *waveFixture) {
+	withEitherWaves(t, func(w *waveFixture) {
 		const ranks = 8
 		w.putConcurrently("step/", ranks)
 		w.put("step/done")
@@ -354,7 +432,7 @@ func TestWaveFollowsAnotherDeleteOfItsMarker(t *testing.T) {
 
 // An inspection that was made while the previous delete was stalled says nothing about the key afterwards.
 func TestOldInspectionIsRepeated(t *testing.T) {
-	withWaves(t, func(w *waveFixture) {
+	withEitherWaves(t, func(w *waveFixture) {
 		w.put("step/first")
 		w.put("step/second")
 		w.flush()

@@ -2,8 +2,6 @@ package writeback
 
 import (
 	"context"
-	"errors"
-	"time"
 
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
@@ -15,9 +13,6 @@ import (
 // the condition of a delete, so only that inspection protects an object that another program has written. In
 // a series of deletes, each task therefore inspects its key while the previous delete is in flight. It still
 // sends its own delete only when its turn has come, and repeats an inspection that is no longer recent.
-
-// maxInspectionAge limits how long a task may have waited for its turn since an inspection ended.
-const maxInspectionAge = 250 * time.Millisecond
 
 // inspectAhead inspects the key of a delete once the delete before it has its turn. It does nothing if the task
 // is not waiting for a delete. Errors are left to the next inspection.
@@ -40,8 +35,5 @@ func (t *task) inspectAhead(ctx context.Context) {
 	if wait, err := t.lateRequestWait(ctx); wait > 0 || err != nil {
 		return
 	}
-	obj, writeID, err := t.origin.Inspect(ctx, t.key())
-	if err == nil || errors.Is(err, origin.ErrNotFound) {
-		t.inspection = &origin.Inspection{Object: obj, WriteID: writeID, Expires: time.Now().Add(maxInspectionAge)}
-	}
+	t.inspection = origin.NewInspection(t.origin.Inspect(ctx, t.key()))
 }
