@@ -236,16 +236,16 @@ func (c copier) listSources(j *job, prefix string, skipInvalid bool) ([]kvd.Item
 // inOrder copies or renames the items of core.Client.ListInWriteOrder. It stops at the first error, because
 // a later item may mark the earlier ones as complete.
 func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
-	for i, it := range items {
-		one := copier{opts: c.opts, modifies: c.modifies}
+	err := core.CopyOldestFirst(items, func(it *kvd.Item, inWave core.WriteOption) error {
+		one := copier{opts: append(slices.Clip(c.opts), inWave), modifies: c.modifies}
 		if c.rename {
 			// Only the version that is copied may be deleted, and the listing can name another.
 			source, err := j.client.Stat(j.ctx, it.Key)
 			if err != nil {
 				return fmt.Errorf("%q: %w", it.Key, err)
 			}
-			items[i].Version = source.Version
-			one.opts = append(slices.Clip(c.opts), core.ModTime(it.ModTime), core.IfSourceVersion(source.Version))
+			it.Version = source.Version
+			one.opts = append(one.opts, core.ModTime(it.ModTime), core.IfSourceVersion(source.Version))
 		}
 		err := one.resume(j.ctx, j.client, it.Key, append([]byte(dst), it.Key[len(src):]...))
 		if err != nil && !errors.Is(err, errUnchanged) {
@@ -255,9 +255,10 @@ func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
 			j.record(string(it.Key), it.Size, err)
 			j.progress.add(uint64(it.Size))
 		}
-	}
-	if !c.rename {
 		return nil
+	})
+	if err != nil || !c.rename {
+		return err
 	}
 	if err := c.flush(j.ctx, j.client); err != nil {
 		return err

@@ -72,10 +72,12 @@ func moveStep(ctx context.Context, c *core.Client, op *history.Op) error {
 	if err != nil {
 		return err
 	}
-	for _, item := range items {
-		if _, err := c.Copy(ctx, item.Key, append([]byte(op.Key), item.Key[len(op.Source):]...)); err != nil {
-			return err
-		}
+	err = core.CopyOldestFirst(items, func(item *kvd.Item, inWave core.WriteOption) error {
+		_, err := c.Copy(ctx, item.Key, append([]byte(op.Key), item.Key[len(op.Source):]...), inWave)
+		return err
+	})
+	if err != nil {
+		return err
 	}
 	return c.DeleteNewestFirst(ctx, items, func(kvd.Item) {})
 }

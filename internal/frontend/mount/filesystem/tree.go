@@ -474,33 +474,40 @@ func (t tree) renameDirInOrder(from, to string) error {
 	if len(items) == 0 {
 		return kvd.ErrNotFound // Another host has removed or renamed the directory.
 	}
-	copyItem := func(item *kvd.Item) error {
-		err := t.copyItem(item, to+string(item.Key[len(from):]))
+	copyItem := func(item *kvd.Item, inWave core.WriteOption) error {
+		err := t.copyItem(item, to+string(item.Key[len(from):]), inWave)
 		if errors.Is(err, kvd.ErrNotFound) {
 			item.Version = 0 // Another client has deleted the key since it was listed.
 			return nil
 		}
 		return err
 	}
-	for _, stage := range renameStages(items) {
-		if err := inParallel(stage, copyItem); err != nil {
-			return err
-		}
+	joinEqualRanks(items)
+	if err := core.CopyOldestFirst(items, copyItem); err != nil {
+		return err
 	}
 	return t.removeCopied(slices.DeleteFunc(items, func(item kvd.Item) bool { return item.Version == 0 }))
+}
+
+// joinEqualRanks makes a wave of all files that have no known order among them.
+func joinEqualRanks(items []kvd.Item) {
+	for i := 1; i < len(items); i++ {
+		items[i].JoinsWave = items[i].WriteOrder == items[i-1].WriteOrder
+	}
 }
 
 // copyItem copies a listed key to the key to, and preserves its modification time. It sets
 // item.Version to the version that it has copied, which is the only one that a rename may delete.
 // That need not be the listed one, because a listing can be older or newer than the cache.
-func (t tree) copyItem(item *kvd.Item, to string) error {
+func (t tree) copyItem(item *kvd.Item, to string, inWave core.WriteOption) error {
 	if len(to) > kvd.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), t.transferTimeout())
 	defer cancel()
 	for {
-		_, err := t.client.Copy(ctx, item.Key, []byte(to), core.ModTime(item.ModTime), core.IfSourceVersion(item.Version))
+		_, err := t.client.Copy(ctx, item.Key, []byte(to),
+			core.ModTime(item.ModTime), core.IfSourceVersion(item.Version), inWave)
 		conflict, ok := errors.AsType[*kvd.ConflictError](err)
 		if !ok || !conflict.Source {
 			return err
@@ -509,12 +516,10 @@ func (t tree) copyItem(item *kvd.Item, to string) error {
 	}
 }
 
-// removeCopied deletes the sources of a rename, a stage at a time. It stops at a file that has been rewritten
+// removeCopied deletes the sources of a rename, a wave at a time. It stops at a file that has been rewritten
 // since it was copied, which may be a completion marker.
 func (t tree) removeCopied(items []kvd.Item) error {
-	for i := 1; i < len(items); i++ {
-		items[i].JoinsWave = items[i].WriteOrder == items[i-1].WriteOrder
-	}
+	joinEqualRanks(items) // the first file of a wave may have disappeared
 	err := t.client.DeleteNewestFirst(context.Background(), items, func(kvd.Item) {})
 	if errors.Is(err, kvd.ErrConflict) {
 		// The cause is not wrapped, because a conflict would be reported as a destination that exists.
