@@ -124,6 +124,7 @@ type backend struct {
 	files    revisionFiles
 	outages  outage.Tracker
 	computed *computedStore
+	groups   writeGroups
 
 	cancel context.CancelFunc // ends the reports
 	done   chan struct{}      // closed once the reports have ended
@@ -204,6 +205,7 @@ func dialBackend(ctx context.Context, s settings, name string) (_ *backend, err 
 		key:      s,
 		logs:     make(logQueue, maxQueuedLogs),
 		meters:   newMeterSet(monotonic),
+		groups:   newWriteGroups(),
 		done:     make(chan struct{}),
 	}
 	b.log = slog.New(slog.NewJSONHandler(b.logs, nil))

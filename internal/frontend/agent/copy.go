@@ -18,7 +18,7 @@ func (c *conn) copy(ctx context.Context) error {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	opts, err := c.req.writeOptions()
+	opts, err := c.writeOptions()
 	if err != nil {
 		return err
 	}
@@ -38,7 +38,7 @@ func (c *conn) copy(ctx context.Context) error {
 // their length.
 func (c *conn) openAppend(ctx context.Context) error {
 	c.closeFile()
-	opts, err := c.req.writeOptions()
+	opts, err := c.writeOptions()
 	if err != nil {
 		return err
 	}

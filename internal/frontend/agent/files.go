@@ -23,7 +23,7 @@ func (c *conn) create(ctx context.Context) error {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	opts, err := c.req.writeOptions()
+	opts, err := c.writeOptions()
 	if err == nil {
 		c.writer, err = c.backend.client.Create(ctx, c.req.field(0), append(opts, core.ExpectedSize(args.Size))...)
 	}

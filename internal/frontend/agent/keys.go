@@ -116,14 +116,15 @@ func (r *response) appendReads(results []kvd.Result) {
 	}
 }
 
-func (q *request) writeOptions() ([]core.WriteOption, error) {
+func (c *conn) writeOptions() ([]core.WriteOption, error) {
 	var args struct {
 		TTL             time.Duration
 		IfVersion       *uint64 `json:"if_version"`
 		OrderedByCommit bool    `json:"ordered_by_commit"`
+		Group           string  // see writeGroups
 		attributes
 	}
-	err := q.decodeArgs(&args)
+	err := c.req.decodeArgs(&args)
 	opts := []core.WriteOption{
 		core.TTL(args.TTL), core.ContentType(args.ContentType), core.Metadata(args.Metadata),
 	}
@@ -133,12 +134,15 @@ func (q *request) writeOptions() ([]core.WriteOption, error) {
 	if args.OrderedByCommit {
 		opts = append(opts, core.OrderedByCommit())
 	}
+	if args.Group != "" {
+		opts = append(opts, core.InGroup(c.backend.groups.get(args.Group)))
+	}
 	return opts, err
 }
 
 // put stores the request's entries. The response body holds the new versions.
 func (c *conn) put(ctx context.Context) error {
-	opts, err := c.req.writeOptions()
+	opts, err := c.writeOptions()
 	if err != nil {
 		return err
 	}
@@ -197,7 +201,7 @@ func (c *conn) countMisses(context.Context) error {
 
 // delete removes the requested keys. The response body holds one version per key.
 func (c *conn) delete(ctx context.Context) error {
-	opts, err := c.req.writeOptions()
+	opts, err := c.writeOptions()
 	if err != nil {
 		return err
 	}

@@ -8,11 +8,38 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/gencache"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
+
+// maxWriteGroups bounds the groups that a backend remembers. Forgetting one only divides its wave.
+const maxWriteGroups = 1024
+
+// writeGroups has the groups of recent bulk operations. The writes of such an operation arrive on several
+// connections, so the Python client names their group with a random string.
+type writeGroups struct {
+	byName *gencache.Cache[string, *core.WriteGroup]
+}
+
+func newWriteGroups() writeGroups {
+	return writeGroups{gencache.New[string, *core.WriteGroup](maxWriteGroups, nil)}
+}
+
+// get returns the group of a name, which it creates if necessary.
+func (g writeGroups) get(name string) *core.WriteGroup {
+	group := core.NewWriteGroup()
+	g.byName.PutUnless(name, group, func(existing *core.WriteGroup) bool {
+		group = existing
+		return true
+	})
+	return group
+}
 
 // writeOrder responds with the items of some keys, from the oldest to the newest, or deletes them in the reverse
 // order. The request's fields are a common prefix and the keys, which are separated by zero bytes. No name in an
 // origin has one. The client is moving or deleting them all, so the request fails if a boundary protects any.
+//
+// The result of a listing is a list with the kvd.Item.JoinsWave of each item in that part of the response.
 func (c *conn) writeOrder(ctx context.Context) error {
 	var args struct {
 		Delete bool
@@ -43,14 +70,18 @@ func (c *conn) writeOrder(ctx context.Context) error {
 	if args.Delete {
 		return c.deleteNewestFirst(ctx, items, versions)
 	}
+	var joinsWave []bool
 	for _, item := range items {
 		c.resp.appendItem(item, nil)
+		joinsWave = append(joinsWave, item.JoinsWave)
+		c.resp.Result = joinsWave
 		if len(c.resp.buf) < partSize {
 			continue
 		}
 		if err := c.sendPart(); err != nil {
 			return err
 		}
+		joinsWave = nil
 	}
 	return nil
 }
