@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
 // A job with bulk calls renames and deletes whole checkpoints as fsspec does, and so leaves the order of their
@@ -15,6 +17,14 @@ import (
 
 // errListing marks the failure of a listing. Unlike the other steps of a save, a listing needs the bucket.
 var errListing = errors.New("list in the order of writes")
+
+// bucketExplains reports whether a save has failed in a listing, and the bucket has had a fault since the save began.
+func (s *simulation) bucketExplains(err error, began time.Time) bool {
+	return errors.Is(err, errListing) && s.events.anySince(began, func(o *occurrence) bool {
+		_, isFault := o.action.(bucketFault)
+		return isFault
+	})
+}
 
 func tempMarkerKey(job string, step int) string {
 	return strings.Replace(markerKey(job, step), "/DONE", "/temp-DONE", 1)
@@ -50,14 +60,17 @@ func (a *attempt) renameCheckpoint(ctx context.Context) error {
 		return err
 	}
 	for _, item := range items {
+		a.files = append(a.files, final[string(item.Key)])
+	}
+	err = core.CopyOldestFirst(items, func(item *kvd.Item, inWave core.WriteOption) error {
 		target := final[string(item.Key)]
-		a.files = append(a.files, target)
 		w := a.sim.ledger.beginRename(string(item.Key), target)
-		_, err := a.ranks[0].Copy(ctx, item.Key, []byte(target))
+		_, err := a.ranks[0].Copy(ctx, item.Key, []byte(target), inWave)
 		a.sim.ledger.end(w, err == nil)
-		if err != nil {
-			return err
-		}
+		return err
+	})
+	if err != nil {
+		return err
 	}
 	return a.deleteNewestFirst(ctx, items)
 }

@@ -296,7 +296,7 @@ func (a *attempt) saveChecked(ctx context.Context) error {
 	healthy := make(chan bool, 1)
 	go func() { healthy <- a.sim.fleet.health().Verdict == health.Healthy }()
 	err := a.save(ctx)
-	if <-healthy && err != nil && !errors.Is(err, errListing) && a.alive.Err() == nil {
+	if <-healthy && err != nil && !a.sim.bucketExplains(err, asked) && a.alive.Err() == nil {
 		a.sim.checkFailedSave(a.ranks[0], asked, err)
 	}
 	return err
