@@ -46,6 +46,8 @@
 //   - uploader.go: the upload queue, and the steps of one change.
 //   - order.go: which changes wait for which, and logs, whose uploads are deferred.
 //   - dispatch.go: which changes have tasks.
+//   - steplog.go: sharing log entries between the steps of small files.
+//   - freeze.go: making a queued value final.
 //   - task.go: late requests, which the origin applies after their sender has given up.
 //   - lookahead.go: inspecting the key of a delete while the previous delete is in flight.
 //   - spans.go: recording which writes were concurrent.

@@ -18,6 +18,10 @@ func (t *task) publishMarker(ctx context.Context) error {
 	if !t.change.Delete && t.change.Next != 0 {
 		return t.finish(ctx, "")
 	}
+	// A marker records no attempt, which would commit the postponed steps of the changes that it has waited for.
+	if err := t.commit(ctx); err != nil {
+		return err
+	}
 	w := t.write()
 	w.Approve = func(origin.Object, string) error { return nil }
 	var obj origin.Object

@@ -4,6 +4,7 @@ import (
 	"context"
 	"iter"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -81,10 +82,16 @@ type turn struct {
 	directory string
 	isLog     bool
 
-	// The upload of a log is deferred. expedited is notified to end the deferral, for example
-	// because a flush is waiting.
+	// The upload of a log is deferred, and so is the FINISH step of any change. expedited is notified to
+	// end the deferral, for example because a flush is waiting.
 	expedited syncutil.Signal
 	done      chan struct{} // closed when the change has left the queue
+
+	// markUploaded closes uploaded, when the change has left the queue or will leave it with the uploader's
+	// next log entry. isAwaited is set once another change waits for that.
+	uploaded     chan struct{}
+	markUploaded func()
+	isAwaited    atomic.Bool
 
 	// beginPublishing closes publishing, when the change no longer waits for others.
 	publishing      chan struct{}
@@ -103,8 +110,10 @@ func (o *order) add(c *kvdv1.Change) *turn {
 		isLog:      c.Log,
 		expedited:  syncutil.NewSignal(),
 		done:       make(chan struct{}),
+		uploaded:   make(chan struct{}),
 		publishing: make(chan struct{}),
 	}
+	t.markUploaded = sync.OnceFunc(func() { close(t.uploaded) })
 	t.beginPublishing = sync.OnceFunc(func() { close(t.publishing) })
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -122,6 +131,7 @@ func (t *turn) end() {
 	defer t.order.mu.Unlock()
 	delete(t.order.turns, t.index)
 	t.order.changes.Remove(t.queued)
+	t.markUploaded()
 	close(t.done)
 }
 
@@ -158,7 +168,21 @@ func (o *order) await(ctx context.Context, kind predecessors, c *kvdv1.Change) b
 	return true
 }
 
-// expedite ends the deferral of the logs among c's predecessors of a kind.
+// findPending is like find for the ordered predecessors that the origin does not have yet.
+func (o *order) findPending(c *kvdv1.Change) *turn {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for index := range o.changes.OrderedPredecessors(c) {
+		select {
+		case <-o.turns[index].uploaded:
+		default:
+			return o.turns[index]
+		}
+	}
+	return nil
+}
+
+// expedite ends the deferrals among c's predecessors of a kind.
 func (o *order) expedite(kind predecessors, c *kvdv1.Change) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -197,8 +221,13 @@ func (o *order) awaitEarlier(ctx context.Context, c *kvdv1.Change) bool {
 	if (c.Log && chaos.Broken(chaos.LogUnordered)) || (!c.Log && chaos.Broken(chaos.UploadUnordered)) {
 		return true
 	}
-	if !o.await(ctx, (*fsm.ChangeSet).OrderedPredecessors, c) {
-		return false
+	for t := o.findPending(c); t != nil; t = o.findPending(c) {
+		t.isAwaited.Store(true)
+		select {
+		case <-t.uploaded:
+		case <-ctx.Done():
+			return false
+		}
 	}
 	// The deferral of logs is ended only now that all other earlier changes have been uploaded, so
 	// that each is uploaded once, with everything that was appended in the meantime.
@@ -217,7 +246,7 @@ func (t *task) awaitTurn(ctx context.Context) bool {
 	if !chaos.Broken(chaos.NewFileUnordered) && !t.order.awaitEarlier(ctx, asOpened) {
 		return false
 	}
-	if t.order.find((*fsm.ChangeSet).OrderedPredecessors, c) == nil {
+	if t.order.findPending(c) == nil {
 		return true
 	}
 	// Only the origin can tell that the file is new, because the cluster has no record of most keys.

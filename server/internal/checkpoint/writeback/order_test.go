@@ -127,7 +127,7 @@ func TestBlockedBacklogLeavesTasksForOthers(t *testing.T) {
 		}
 		w.elect()
 		saved := w.put("b/saved", "x", declaring("b/"))
-		pass(time.Second)
+		pass(time.Second + finishDelay)
 		require.Equal(w.t, map[string]string{"b/saved": "x"}, w.contents())
 		require.Len(w.t, w.uploader.currentTasks(), maxTasks)
 		watermarks, err := w.uploader.queue.Watermarks()

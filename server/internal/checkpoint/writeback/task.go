@@ -61,6 +61,7 @@ type task struct {
 	*uploaderConfig
 	*turn
 	queue            fsm.Queue
+	steps            *stepLog
 	originClock      *originClock
 	spans            *spanRecorder
 	uploadTimes      *gencache.Cache[uint64, time.Time]
@@ -130,12 +131,15 @@ func (t *task) run(ctx context.Context) bool {
 	if !ahead && t.change.Opened == 0 && !t.order.awaitEarlier(ctx, t.change) {
 		return false
 	}
+	if t.freezesWithAttempt() && t.publishUnfrozen(ctx) {
+		return true
+	}
 	if !t.retry(ctx, t.freeze) {
 		return false
 	}
 	if t.change == nil {
-		// The namespace has been dropped, which emptied its upload queue, so there is nothing to
-		// upload.
+		// The namespace has been dropped, which emptied its upload queue, or publishUnfrozen has
+		// finished the change without learning of it.
 		return true
 	}
 	if !t.retry(ctx, t.checkNew) {
@@ -164,18 +168,6 @@ func (t *task) reload(context.Context) error {
 		t.change = c
 	}
 	return err
-}
-
-// freeze records in the Raft log that the queued value is final. Until then, a newer write of the
-// key may replace the value in the queue, which must not happen during its upload.
-func (t *task) freeze(ctx context.Context) error {
-	if t.change.Frozen || t.change.Delete {
-		return nil
-	}
-	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FREEZE}); err != nil {
-		return err
-	}
-	return t.reload(ctx)
 }
 
 // retry calls try with backoff until it succeeds, and stores each error in t.failure for GetBacklog
@@ -551,6 +543,9 @@ func (t *task) publish(ctx context.Context) error {
 		// removes the queue entry, but the proposal was committed anyway.
 		return err
 	}
+	if c.Version != t.change.Version {
+		return errNotFrozen
+	}
 	// The task adopts the queue entry that was just read, because since the previous attempt an
 	// operator may have allowed it to overwrite a conflicting object in the origin.
 	t.change = c
@@ -674,6 +669,11 @@ func (t *task) put(ctx context.Context) (obj origin.Object, err error) {
 		obj, err = t.origin.Put(ctx, w, data)
 		return err
 	})
+	if err == nil && t.needsFreezing() {
+		// The origin had the object without an attempt, as it can after a recovery. Finishing the change now
+		// could drop a newer write that has been merged into it.
+		return obj, errNotFrozen
+	}
 	return obj, err
 }
 
@@ -736,6 +736,9 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 			return err
 		}
 		var steps []*kvdv1.WriteBackOp_Step
+		if t.needsFreezing() {
+			steps = append(steps, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FREEZE})
+		}
 		// If logged is set, an earlier call of Approve recorded a request in the Raft log, and
 		// origin.Origin is now retrying it. Origin retries only after it got an answer, so that
 		// request can no longer take effect. The answer is recorded too, because the key's next
@@ -750,7 +753,10 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 		})
 		err = t.commit(ctx, steps...)
 		logged = err == nil
-		if logged && observed.isOutside() {
+		if err == nil && t.needsFreezing() {
+			err = t.reloadVersion()
+		}
+		if err == nil && observed.isOutside() {
 			t.log.Info("replacing another program's object in the origin", "key", t.key(), "delete", t.change.Delete)
 		}
 		return err
@@ -764,23 +770,4 @@ func (t *task) attempt(ctx context.Context, send func(origin.Write) error) error
 		_ = t.commit(ctx, answered)
 	}
 	return err
-}
-
-// finish commits a Raft log entry that removes the task's change from the upload queue, and records
-// the version of the object that the origin now has.
-func (t *task) finish(ctx context.Context, version string) error {
-	state := &kvdv1.OriginState{Version: []byte(version), Size: t.change.Size, ModifiedUnixMs: t.change.UnixMs}
-	t.uploadTimes.Put(t.change.Version, time.Now())
-	if err := t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Origin: state}); err != nil {
-		return err
-	}
-	t.uploadedBytes.Add(float64(t.change.Size))
-	return nil
-}
-
-func (t *task) commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) error {
-	for _, step := range steps {
-		step.Index = t.index
-	}
-	return t.cluster.Commit(ctx, steps...)
 }

@@ -48,6 +48,8 @@ import (
 //     new key needs no inspection if the store enforces the condition that the key is absent.
 //  6. finish removes the change from the queue, which advances the watermark.
 //
+// The steps of small files share their log entries (steplog.go).
+//
 // A step that fails is retried indefinitely, and the namespace's backlog reports the error
 // (backlog.go). A blocked change holds up only those that wait for it, and so no job in another
 // directory. If only the leader cannot write to the origin, it transfers its
@@ -145,6 +147,7 @@ type uploaderConfig struct {
 type uploader struct {
 	uploaderConfig
 	queue            fsm.Queue
+	steps            *stepLog
 	originClock      *originClock
 	spans            *spanRecorder
 	serverSideCopies *semaphore.Weighted
@@ -171,6 +174,7 @@ func newUploader(cfg uploaderConfig) *uploader {
 	u := &uploader{
 		uploaderConfig:   cfg,
 		queue:            cfg.shard.Queue(cfg.scope.Namespace),
+		steps:            newStepLog(cfg.cluster),
 		originClock:      newOriginClock(cfg.clock, cfg.origin.Now),
 		spans:            &spanRecorder{scope: cfg.scope, url: cfg.url, created: cfg.clock.Now()},
 		serverSideCopies: semaphore.NewWeighted(maxServerSideCopies),
@@ -190,6 +194,7 @@ func (u *uploader) run(ctx context.Context) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { u.monitor.Run(ctx) })
+	wg.Go(func() { u.steps.run(ctx) })
 	wg.Go(func() { u.learn(ctx) })
 	wg.Go(func() { u.watchLog(ctx) })
 	wg.Go(func() { u.dispatch(ctx) })
@@ -267,6 +272,7 @@ func (u *uploader) newTask(c *kvdv1.Change, turn *turn) *task {
 		conditionWarning: &u.conditionWarning,
 		turn:             turn,
 		queue:            u.queue,
+		steps:            u.steps,
 		serverSideCopies: u.serverSideCopies,
 		sharedParts:      u.sharedParts,
 		checkEarlier:     u.checkEarlier,
@@ -286,8 +292,8 @@ func (u *uploader) dirtyPieces() *kvdv1.DirtyPieces {
 	return nil
 }
 
-// expedite ends the deferral of the logs up to a log index in the directories that overlap a prefix.
-// It misses those that have no task yet, so a caller that waits for them must call it repeatedly.
+// expedite ends the deferral of the logs, and of the FINISH steps, up to a log index in the directories that
+// overlap a prefix. It misses changes that have no task yet, so a caller that waits must call it repeatedly.
 func (u *uploader) expedite(prefix string, through uint64) {
 	for _, t := range u.dispatcher.tasksOf(u.queue.Directories(prefix, wholeQueue), through) {
 		t.expedited.Notify()
