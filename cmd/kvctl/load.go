@@ -50,6 +50,7 @@ Requires read and write permission.` + uploadHelp,
 			defer func() { _ = in.Close() }()
 			s.noteKeyPrefix(cmd, prefix)
 			return s.runJob(cmd, "loaded", func(j *job) error {
+				j.client = j.client.ForBulkWrites(j.ctx, []byte(prefix))
 				l := &loader{job: j, prefix: prefix}
 				if in.isDir {
 					return l.loadDir(args[0])

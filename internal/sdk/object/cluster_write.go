@@ -118,10 +118,15 @@ func withManifest(req *kvdv1.PutRequest, manifest *layout.Manifest) *kvdv1.PutRe
 
 // putCondition returns the complete condition of a put, or nil.
 func (ns *Namespace) putCondition(ctx context.Context, p *put) (*kvdv1.Precondition, error) {
-	if !p.conditional() {
-		return nil, nil
+	switch {
+	case p.conditional():
+		return ns.withUnwrittenVersion(ctx, p.key, &p.WriteOptions)
+	case p.Group != nil && ns.isKnownAbsent(p.key):
+		// This condition always holds. Its UnwrittenVersion of zero tells the leader that the origin
+		// lacks the key, which saves the upload a request.
+		return &kvdv1.Precondition{}, nil
 	}
-	return ns.withUnwrittenVersion(ctx, p.key, &p.WriteOptions)
+	return nil, nil
 }
 
 // outcome converts the leader's response to a write into the write's version or error.

@@ -46,3 +46,22 @@ func (ns *Namespace) sendInGroup(ctx context.Context, p *put, req *kvdv1.PutRequ
 	}
 	return resp, err
 }
+
+// WritesToQueue reports whether the client's writes go through an upload queue.
+func (ns *Namespace) WritesToQueue() bool { return ns.WritesBack() && ns.hasQueue() }
+
+// isKnownAbsent reports whether cached metadata that the Namespace accepts says that the origin lacks a key.
+func (ns *Namespace) isKnownAbsent(key []byte) bool {
+	f, ok := ns.finder.(*liveFinder)
+	if !ok {
+		return false
+	}
+	name := string(key)
+	head := f.revisions.Known()
+	m, ok := f.origin.metadata.key(name)
+	if head == nil || !ok || m.Exists() {
+		return false
+	}
+	rules := f.freshness(head, f.origin.horizon.now().sent)
+	return rules.accepts(name, m.stamp, rules.absenceCutoff(name))
+}

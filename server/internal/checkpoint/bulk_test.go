@@ -1,0 +1,43 @@
+package checkpoint_test
+
+import (
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/test/framework/s3test"
+)
+
+func TestBulkWritesTakeOneRequestForEachNewFile(t *testing.T) {
+	withWaves(t, func(w *waveFixture) {
+		w.put("first") // The leader finds out whether the bucket enforces conditions.
+		w.flush()
+		var requests atomic.Int64
+		w.route.Store(new(func(r s3test.Request) {
+			if strings.HasPrefix(r.Key, "to/sub/") {
+				requests.Add(1)
+			}
+		}))
+		view := w.job.ForBulkWrites(w.ctx, []byte("to/"))
+		inGroup := core.InGroup(core.NewWriteGroup())
+		const files = 30
+		for i := range files {
+			key := fmt.Append(nil, "to/sub/", i)
+			_, err := view.Stat(w.ctx, key)
+			require.ErrorIs(w, err, kvd.ErrNotFound)
+			_, err = view.Put(w.ctx, key, []byte("sample"), inGroup)
+			require.NoError(w, err)
+			if i == 0 {
+				w.flush()
+			}
+		}
+		w.flush()
+		assert.LessOrEqual(w, requests.Load(), int64(files+1))
+	})
+}
