@@ -10,7 +10,7 @@ import pytest
 
 import kvd
 from cluster import eventually
-from kvd._connection import Connection, Op
+from kvd._agent.connection import Connection, Op
 
 
 def test_put_get_delete(client, key):
@@ -132,8 +132,8 @@ def test_interrupted_put_does_not_overtake_the_next(client, key, monkeypatch):
 
 
 def test_batch_larger_than_buffer(client, key, monkeypatch):
-    monkeypatch.setattr("kvd._batch.MAX_BUFFER", 2 << 20)
-    monkeypatch.setattr("kvd._client._PUT_BYTES", 1 << 20)
+    monkeypatch.setattr("kvd._agent.batch.MAX_BUFFER", 2 << 20)
+    monkeypatch.setattr("kvd._client.writes._PUT_BYTES", 1 << 20)
     data = {f"{key}/{i}": os.urandom(9 << 20 if i == 7 else 200_000) for i in range(40)}
     client.put_many(data)
     for read in client.get_many, client.get_views, client.prefetch:
@@ -200,7 +200,7 @@ def test_files(client, key, size):
 
 
 def test_read_of_many_blocks(client, key, monkeypatch):
-    monkeypatch.setattr("kvd._files._READ_BLOCK", 100_000)
+    monkeypatch.setattr("kvd._agent.files._READ_BLOCK", 100_000)
     value = os.urandom(1_234_567)
     client.put(key, value)
     with client.open(key) as reader:

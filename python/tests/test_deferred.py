@@ -14,7 +14,7 @@ import pytest
 
 import kvd
 from cluster import eventually
-from kvd._connection import Connection, Op
+from kvd._agent.connection import Connection, Op
 
 
 def never(keys):

@@ -15,7 +15,7 @@ import pytest
 
 import kvd
 from cluster import SecureCluster, eventually
-from kvd import _batch
+from kvd._agent import batch as _batch
 
 MIB = 1 << 20
 MAX_WAIT = 6  # the seconds for which a call may wait for the cluster

@@ -4,14 +4,14 @@ from collections import Counter
 
 import numpy as np
 
-from kvd import _locality
-from kvd._locality import Owner, OwnerMap
+from kvd._datasets import locality
+from kvd._datasets.locality import Owner, OwnerMap
 
 SEED = int(os.environ.get("KVD_SEED", "1"))
 
 
 def test_steps_keep_their_samples_and_move_only_the_surplus(monkeypatch):
-    monkeypatch.setattr(_locality, "_BLOCK", 100)
+    monkeypatch.setattr(locality, "_BLOCK", 100)
     for case in range(300):
         rng = random.Random(f"{SEED}/{case}")
         # Hosts have any number of nodes and ranks, including none.

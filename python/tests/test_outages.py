@@ -28,8 +28,8 @@ def bucket(monkeypatch):
             monkeypatch.setenv(name, "test")
         for name in "top", "data/first", "data/dir/file", "runs/old/a", "runs/old/b":
             server.put(name, b"data", {})
-        monkeypatch.setattr("kvd._client.DEFAULT_TIMEOUT", TIMEOUT)
-        monkeypatch.setattr("kvd._connection._outage_warning._due", 0)
+        monkeypatch.setattr("kvd._client.client.DEFAULT_TIMEOUT", TIMEOUT)
+        monkeypatch.setattr("kvd._agent.connection._outage_warning._due", 0)
         yield server
 
 
@@ -105,7 +105,7 @@ def test_bucket_that_never_worked_is_an_error(bucket, no_cluster, failure):
 # A node gives up on a read that stalls after 10 s, and on a new writer's checks after 23 s.
 @pytest.mark.parametrize(("failure", "timeout"), [("unavailable", TIMEOUT), ("stall", 30)])
 def test_job_outlasts_an_outage(bucket, either, caplog, monkeypatch, failure, timeout):
-    monkeypatch.setattr("kvd._client.DEFAULT_TIMEOUT", timeout)
+    monkeypatch.setattr("kvd._client.client.DEFAULT_TIMEOUT", timeout)
     bucket.put("data/large", LARGE, {})
     fs = new_fs(writable="s3://bucket/runs")
     fs.pipe({f"{TOP}/runs/saved": b"saved", f"{TOP}/runs/tmp": b"tmp"})

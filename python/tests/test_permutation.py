@@ -5,7 +5,7 @@ from collections import Counter
 
 import numpy as np
 
-from kvd._permutation import Permutation, Spans, Windows
+from kvd._datasets.permutation import Permutation, Spans, Windows
 
 SEED = int(os.environ.get("KVD_SEED", "1"))
 

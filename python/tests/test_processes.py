@@ -16,8 +16,8 @@ import pytest
 
 import kvd
 from cluster import BIN, eventually, running, unused_host
-from kvd._compat import AGENT_PROTOCOL
-from kvd._connection import Connection, Op, Scope
+from kvd._agent.connection import Connection, Op, Scope
+from kvd._base.compat import AGENT_PROTOCOL
 from kvd._errors import AgentError
 
 FORK = multiprocessing.get_context("fork")
@@ -188,7 +188,7 @@ def test_interrupted_write_is_not_resent(client, key, during_next_call):
     ],
 )
 def test_stopped_agent(key, monkeypatch, error, call):
-    monkeypatch.setattr("kvd._connection._ATTEMPTS", 1)
+    monkeypatch.setattr("kvd._agent.connection._ATTEMPTS", 1)
     with eventually(lambda: kvd.Client(timeout=1), kvd.UnavailableError) as client:
         agent = client.stats().agent_pid
         pause(agent)

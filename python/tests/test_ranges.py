@@ -5,9 +5,10 @@ import pytest
 
 import kvd
 from cluster import eventually
-from kvd._locality import Owner
-from kvd._ranges import CHUNK_SIZE, RUN_SIZE, Prefetcher, cache_capacity
-from kvd._sources import run_owners
+from kvd._agent.ranges import CHUNK_SIZE, RUN_SIZE
+from kvd._datasets.locality import Owner
+from kvd._datasets.prefetch import Prefetcher, cache_capacity
+from kvd._datasets.sources import run_owners
 
 
 def test_ranges_equal_slices(cache, client, write, key):

@@ -4,7 +4,7 @@ import mmap
 
 import pytest
 
-from kvd._segment import Segment
+from kvd._agent.segment import Segment
 
 
 @pytest.mark.parametrize(("page", "huge_page"), [(16 << 10, 32 << 20), (64 << 10, 512 << 20)])

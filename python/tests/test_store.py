@@ -122,7 +122,7 @@ def test_exit_releases_locks(client, key):
 
 SUSPENDED_WAITER = """
 import signal, sys, kvd
-from kvd._connection import Connection, Op
+from kvd._agent.connection import Connection, Op
 
 def send_and_stop(self, op, *args, send=Connection.send, **kwargs):
     send(self, op, *args, **kwargs)

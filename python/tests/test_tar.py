@@ -10,7 +10,7 @@ import tarfile
 import pytest
 
 from archives import tar_of
-from kvd import _tar
+from kvd._datasets.formats import tar
 
 SEED = int(os.environ.get("KVD_SEED", "1"))
 FORMATS = tarfile.USTAR_FORMAT, tarfile.GNU_FORMAT, tarfile.PAX_FORMAT
@@ -25,7 +25,7 @@ def first_sample(names, format, mtime):
     for info in infos:
         info.mtime = mtime
     archive = tar_of(zip(infos, itertools.cycle([b"1", bytes(512), b""])), format)
-    _, end, *_ = _tar.scan(io.BytesIO(archive), len(archive))
+    _, end, *_ = tar.scan(io.BytesIO(archive), len(archive))
     return archive[:end]
 
 
@@ -38,10 +38,10 @@ def outcome(parse, data):
 
 @pytest.mark.parametrize("format", FORMATS)
 def test_usual_samples_take_the_shortcut(monkeypatch, format):
-    monkeypatch.delattr(_tar, "_interpret")
+    monkeypatch.delattr(tar, "_interpret")
     data = first_sample(["./a.b/17.CLS", "./a.b/17.seg.png"], format, mtime=1798546913.5)
     expected = {"__key__": "./a.b/17", "__url__": "url", "cls": b"1", "seg.png": bytes(512)}
-    assert _tar.decode(memoryview(data), "url", False) == expected
+    assert tar.decode(memoryview(data), "url", False) == expected
 
 
 def test_the_shortcut_changes_no_result():
@@ -56,13 +56,13 @@ def test_the_shortcut_changes_no_result():
         for at in rng.choices(FIELDS, k=60):
             cases.append(good[:at] + bytes([rng.choice(b"\0\n ./_0179abxL\x80")]) + good[at + 1 :])
         for data in cases:
-            assert outcome(_tar.decode, data) == outcome(_tar._interpret, data), f"KVD_SEED={SEED}"
+            assert outcome(tar.decode, data) == outcome(tar._interpret, data), f"KVD_SEED={SEED}"
 
 
 def samples_of(archive):
-    offsets = [*_tar.scan(io.BytesIO(archive), len(archive)), len(archive)]
+    offsets = [*tar.scan(io.BytesIO(archive), len(archive)), len(archive)]
     ranges = itertools.pairwise(offsets)
-    return [_tar.decode(memoryview(archive[start:end]), "url", False) for start, end in ranges]
+    return [tar.decode(memoryview(archive[start:end]), "url", False) for start, end in ranges]
 
 
 def link_to_label(kind):

@@ -15,7 +15,7 @@ import pytest
 
 import kvd
 from cluster import eventually, free_port, s3_server
-from kvd._formats import index_id
+from kvd._datasets.formats.formats import index_id
 
 
 def test_keys_are_relative_to_the_url(origin, key, write):

@@ -9,7 +9,7 @@ import pytest
 
 import kvd
 from cluster import eventually, write_files
-from kvd import _uploads
+from kvd._agent import uploads
 
 
 @pytest.fixture
@@ -318,4 +318,4 @@ def test_changes_of_a_failed_request_are_awaited(runs, monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(kvd.DeniedError, match="halfway"):
         patch.setattr(json, "loads", add_error)
         runs.put("a", b"data")
-    assert _uploads.unflushed(runs._pool)
+    assert uploads.unflushed(runs._pool)

@@ -14,7 +14,7 @@ import (
 )
 
 // An Env returns the value of an environment variable, like [os.Getenv]. The Python package passes its
-// agent only the variables that are listed in _agent.py.
+// agent only the variables that are listed in _agent/process.py.
 type Env func(name string) string
 
 // Endpoint returns the URL of the service that the environment names for a URL scheme, or "" if it names none.

@@ -3,7 +3,7 @@
 //
 // # Protocol
 //
-// The protocol's other half is python/src/kvd/_connection.py. Both sides ship in one wheel, but a
+// The protocol's other half is python/src/kvd/_agent/connection.py. Both sides ship in one wheel, but a
 // running program may start an agent after its package has been replaced. The protocol is therefore
 // versioned: the package states its version first, and the agent accepts those in compat.Agent.
 //

@@ -28,8 +28,8 @@ const (
 )
 
 // meterWords is the memory that one thread of a Python data loader updates as it works. See
-// python/src/kvd/_meter.py. A stopped clock holds its total in nanoseconds. A running clock holds
-// that total minus the time at which it was started, which is negative.
+// python/src/kvd/_agent/meter.py. A stopped clock holds its total in nanoseconds. A running clock
+// holds that total minus the time at which it was started, which is negative.
 type meterWords struct {
 	wait, transform, samples atomic.Int64
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // stallTime is the budget of a stallLimit. It exceeds the time in which a value on a silent host misses. Python's
-// deadline, in _compute.py, is slightly longer.
+// deadline, in _computed/compute.py, is slightly longer.
 const stallTime = 5 * time.Second
 
 var (

@@ -7,8 +7,11 @@
 `kvd.torch` provides PyTorch datasets, and `kvd.fsspec` handles `kvd://namespace/key` URLs.
 """
 
+from . import _moved  # noqa: F401 (for stored pickles)
+from ._agent.files import Reader, Writer
+from ._agent.lock import Lock
+from ._base.compat import package_version as _package_version
 from ._client import Client
-from ._compat import package_version as _package_version
 from ._errors import (
     BadSampleError,
     ChangedError,
@@ -41,8 +44,6 @@ from ._errors import (
     ValueLostError,
     WrongClusterError,
 )
-from ._files import Reader, Writer
-from ._lock import Lock
 from ._types import (
     Backlog,
     Change,

@@ -11,17 +11,19 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any, Literal
 
-from ._connection import MAX_KEYS
+from ._base.tensor_bytes import for_reading, is_tensor
 from ._errors import InvalidError
-from ._tensor_bytes import for_reading, is_tensor
 
 if TYPE_CHECKING:
-    from ._tensor_bytes import Memory
+    from ._base.tensor_bytes import Memory
 
 Key = str | bytes
 Duration = float | timedelta
 Consistency = Literal["linearizable", "stale"]
 Transport = Literal["auto", "shm", "verbs", "tcp", "grpc"]
+
+MAX_KEYS = 4096
+"""The largest number of keys in one request."""
 
 _LEVELS = {"linearizable": 1, "stale": 2}
 _ITEM = struct.Struct("7Q2q")

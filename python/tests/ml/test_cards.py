@@ -6,8 +6,8 @@ import datasets
 import pytest
 
 import kvd
-from kvd import _cards
-from kvd._card_search import nearest_card
+from kvd._datasets.selection import cards
+from kvd._datasets.selection.card_search import nearest_card
 from kvd.torch import Dataset, ImageFolder, TokenDataset
 from ranks import SEED
 from test_selection import follow_advice, write_lines
@@ -124,7 +124,7 @@ def test_a_damaged_card_raises_only_its_own_error():
             at = rng.randrange(len(text))
             text = text[:at] + rng.choice(pieces) + text[at + rng.choice([0, 1, 8]) :]
         try:
-            for subset in _cards.parse("s3://b/", {"README.md": text.encode()}):
+            for subset in cards.parse("s3://b/", {"README.md": text.encode()}):
                 subset.select("s3://b/", NAMES)
         except kvd.InvalidError as error:
             assert "s3://b/README.md" in str(error), f"KVD_SEED={SEED}"
@@ -161,7 +161,7 @@ def test_a_denied_card_is_an_error_under_the_url_of_the_dataset(s3, s3_url, key,
 
 
 def test_a_revision_waits_for_a_card_that_may_divide_its_files(s3, s3_url, write, monkeypatch):
-    monkeypatch.setattr("kvd._card_search._CARD_TIMEOUT_NS", 10**9 // 4)
+    monkeypatch.setattr("kvd._datasets.selection.card_search._CARD_TIMEOUT_NS", 10**9 // 4)
     names = ["de/0.bin", "en/0.bin"]
     write({"README.md": b"---\nconfigs: [en, de]\n---\n"} | {f"a/{name}": b"1" for name in names})
     with kvd.Client(f"{s3_url}/a") as client:

@@ -14,7 +14,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict
 from torch.nn.parallel import DistributedDataParallel
 
 import kvd.torch
-from kvd._files import Writer
+from kvd._agent.files import Writer
 from ranks import run_ranks
 from weights import assert_same, awkward_model, guide_example
 

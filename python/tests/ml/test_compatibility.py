@@ -17,8 +17,8 @@ import torch
 import kvd
 import kvd.index
 from archives import tar_of
-from kvd._compat import COMPUTED_VALUE, LOADER_STATE, SAMPLE_INDEX
-from kvd._encoding import decode, encode
+from kvd._base.compat import COMPUTED_VALUE, LOADER_STATE, SAMPLE_INDEX
+from kvd._computed.encoding import decode, encode
 from kvd.torch import (
     DataLoader,
     Dataset,

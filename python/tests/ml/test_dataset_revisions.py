@@ -278,7 +278,7 @@ def test_loader_never_outgrows_the_length_that_it_reported(cache, prefix, write)
 
 @pytest.mark.parametrize("failure", ["unavailable", "reset", "stall", "expired"])
 def test_epoch_waits_out_an_outage(s3, key, write, caplog, monkeypatch, failure):
-    monkeypatch.setattr("kvd._readahead._MAX_DEPTH", 1)
+    monkeypatch.setattr("kvd._loader.readahead._MAX_DEPTH", 1)
     numbers = list(range(200))  # more than are read ahead when the outage begins
     write({str(i): b"%d" % i for i in numbers})
     dataset = Dataset(kvd.Client("s3", timeout=1), key + "/", number)
@@ -300,8 +300,8 @@ def test_epoch_waits_out_an_outage(s3, key, write, caplog, monkeypatch, failure)
 
 def test_default_wait_for_the_bucket_has_no_limit(s3, key, write, monkeypatch):
     # Each node tries for three seconds, and only the last may know that the bucket has worked.
-    monkeypatch.setattr("kvd._client.DEFAULT_TIMEOUT", 12)
-    monkeypatch.setattr("kvd._outage._DEFAULT_TIMEOUT", 1)
+    monkeypatch.setattr("kvd._client.client.DEFAULT_TIMEOUT", 12)
+    monkeypatch.setattr("kvd._client.outage._DEFAULT_TIMEOUT", 1)
     write({"a": b"1"})
     dataset = Dataset("s3", key + "/", number)
     s3.set_faults(Failure="unavailable")

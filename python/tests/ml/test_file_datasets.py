@@ -27,8 +27,8 @@ import kvd
 import kvd.index
 from archives import numbered_tar, tar_of
 from cluster import dev_cluster, eventually, s3_server
-from kvd._ranges import RUN_SIZE
-from kvd._sources import run_owners
+from kvd._agent.ranges import RUN_SIZE
+from kvd._datasets.sources import run_owners
 from kvd.torch import DataLoader, JsonLinesDataset, Mixture, TarDataset, TokenDataset
 from ranks import SEED, flatten, gather, global_batches, run_ranks
 from test_local_loader import move_to_host, real_owners
@@ -162,8 +162,8 @@ def test_tar_samples_equal_those_of_webdataset(files, indexed, origin, key, tmp_
 
 
 def test_json_lines_with_few_offsets_in_memory(files, indexed, monkeypatch):
-    monkeypatch.setattr("kvd._offsets._BLOCK", 8)
-    monkeypatch.setattr("kvd._offsets._MAX_ENTRIES", 20)
+    monkeypatch.setattr("kvd._datasets.offsets._BLOCK", 8)
+    monkeypatch.setattr("kvd._datasets.offsets._MAX_ENTRIES", 20)
     rng = random.Random(SEED)
     values = [{"i": i, "text": "\N{LINE SEPARATOR}\n" * rng.randrange(9)} for i in range(300)]
     lines = [
@@ -518,7 +518,7 @@ def test_an_index_that_does_not_fit_is_an_error(files, indexed, kind):
 
 @pytest.mark.parametrize("window", [None, 40_000])
 def test_each_sample_once_across_resumes(files, indexed, monkeypatch, window):
-    monkeypatch.setattr("kvd._samples._MIN_SPAN", 10_000)
+    monkeypatch.setattr("kvd._datasets.samples._MIN_SPAN", 10_000)
     url = indexed(numbered_tars([40, 0, 1, 62]))
     options = {"shuffle": True, "seed": SEED, "window": window}
     dataset = TarDataset(files.namespace, transform=number_of, index=url)
@@ -545,7 +545,8 @@ def test_each_sample_once_across_resumes(files, indexed, monkeypatch, window):
 def test_each_window_is_prefetched_during_the_previous_one(files, write, monkeypatch):
     hints = []
     monkeypatch.setattr(
-        "kvd._ranges.Prefetcher.start", lambda _, ranges, release: hints.append((ranges, release))
+        "kvd._datasets.prefetch.Prefetcher.start",
+        lambda _, ranges, release: hints.append((ranges, release)),
     )
     write({f"{i}.bin": bytes(100) for i in range(12)})
     loader = DataLoader(TokenDataset(files, length=10, dtype="uint8"), shuffle=True, window=300)

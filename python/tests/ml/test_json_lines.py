@@ -8,7 +8,7 @@ import random
 import pytest
 
 import kvd.index
-from kvd._formats import parse_json, scan_lines
+from kvd._datasets.formats.formats import parse_json, scan_lines
 
 ROWS = [{"text": "tea"}, {"text": "café"}, {"text": "thé"}]
 TEXT = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
@@ -47,7 +47,7 @@ def test_a_line_that_is_cut_within_a_character_can_be_skipped():
 
 
 def test_a_long_line_is_refused_before_its_end(monkeypatch):
-    monkeypatch.setattr("kvd._formats.MAX_LINE_SIZE", 1 << 20)
+    monkeypatch.setattr("kvd._datasets.formats.formats.MAX_LINE_SIZE", 1 << 20)
     file = io.BytesIO(b"1\n" + b"2" * (8 << 20))
     with pytest.raises(ValueError, match="line 2 exceeds the limit of 1 MiB"):
         list(scan_lines(file, 0, allow_bad=True))

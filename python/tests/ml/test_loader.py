@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import ConcatDataset, Subset, random_split
 
 import kvd
-from kvd._connection import Connection, Op
+from kvd._agent.connection import Connection, Op
 from kvd.torch import DataLoader, Dataset, GroupedDataset, ImageFolder, Mixture, TokenDataset
 from ranks import SEED, flatten, run_ranks
 
@@ -400,15 +400,15 @@ def test_read_ahead_is_limited_in_bytes(dataset, data, requests, monkeypatch):
 
 @pytest.mark.parametrize(("stall", "depth"), [(0, 8), (600, 1)])
 def test_read_ahead_grows_while_it_waits(dataset, requests, monkeypatch, stall, depth):
-    monkeypatch.setattr("kvd._readahead._MIN_REQUEST", 2)
-    monkeypatch.setattr("kvd._readahead._MAX_DEPTH", 8)
-    monkeypatch.setattr("kvd._readahead._STALL_SECONDS", stall)
+    monkeypatch.setattr("kvd._loader.readahead._MIN_REQUEST", 2)
+    monkeypatch.setattr("kvd._loader.readahead._MAX_DEPTH", 8)
+    monkeypatch.setattr("kvd._loader.readahead._STALL_SECONDS", stall)
     assert flatten(islice(DataLoader(dataset, 2), 10)) == list(range(20))
     assert sum(requests) == 20 + 2 * depth
 
 
 def test_read_ahead_needs_one_buffer_for_each_request(dataset, monkeypatch):
-    monkeypatch.setattr("kvd._readahead._MIN_REQUEST", 4)
+    monkeypatch.setattr("kvd._loader.readahead._MIN_REQUEST", 4)
     slots, buffer = set(), Connection.buffer
 
     def record(connection, size):
@@ -422,10 +422,10 @@ def test_read_ahead_needs_one_buffer_for_each_request(dataset, monkeypatch):
 
 
 def test_read_ahead_shrinks_once_it_stops_waiting(dataset, requests, monkeypatch):
-    monkeypatch.setattr("kvd._readahead._MIN_REQUEST", 2)
-    monkeypatch.setattr("kvd._readahead._MAX_DEPTH", 8)
-    monkeypatch.setattr("kvd._readahead._SHRINK_AFTER", 3)
-    monkeypatch.setattr("kvd._readahead._STALL_SECONDS", 0)
+    monkeypatch.setattr("kvd._loader.readahead._MIN_REQUEST", 2)
+    monkeypatch.setattr("kvd._loader.readahead._MAX_DEPTH", 8)
+    monkeypatch.setattr("kvd._loader.readahead._SHRINK_AFTER", 3)
+    monkeypatch.setattr("kvd._loader.readahead._STALL_SECONDS", 0)
     batches = iter(DataLoader(dataset, 2))
     assert flatten(islice(batches, 10)) == list(range(20))
 
@@ -438,7 +438,7 @@ def test_read_ahead_shrinks_once_it_stops_waiting(dataset, requests, monkeypatch
     monkeypatch.setattr(Connection, "send", record)
     assert flatten(islice(batches, 10)) == list(range(20, 40))
     assert sum(not connection.closed for connection in used) == 9
-    monkeypatch.setattr("kvd._readahead._STALL_SECONDS", 600)
+    monkeypatch.setattr("kvd._loader.readahead._STALL_SECONDS", 600)
     assert flatten(islice(batches, 25)) == list(range(40, 90))
     assert sum(requests) == 90 + 2
     assert sum(not connection.closed for connection in used) == 2

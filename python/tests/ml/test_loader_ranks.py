@@ -125,7 +125,7 @@ def check_resumptions(corpus, seed, layouts, alone):
 def test_any_layouts_continue_the_order_of_one_process(corpus, monkeypatch):
     monkeypatch.setattr("kvd._loader.reader._SEGMENT", 16)
     monkeypatch.setattr("kvd._loader.reader._MIN_SEGMENT_STEPS", 2)
-    monkeypatch.setattr("kvd._samples._MIN_SPAN", 40)
+    monkeypatch.setattr("kvd._datasets.samples._MIN_SPAN", 40)
 
     def run():
         layouts = [(layout, join(layout)) for layout in LAYOUTS]
@@ -170,7 +170,7 @@ def check_mixture_changes(corpus, seed):
 
 
 def test_each_dataset_continues_through_changes_of_its_mixture(corpus, monkeypatch):
-    monkeypatch.setattr("kvd._samples._MIN_SPAN", 40)
+    monkeypatch.setattr("kvd._datasets.samples._MIN_SPAN", 40)
     for case in range(8):
         check_mixture_changes(corpus, f"{SEED}/{case}")
 

@@ -9,9 +9,9 @@ from torch.utils.data import Subset
 
 import kvd
 import kvd.torch
+from kvd._datasets.locality import Owner
 from kvd._loader.cache import list_owners
 from kvd._loader.layout import Layout
-from kvd._locality import Owner
 from kvd.torch import DataLoader, Mixture
 from ranks import SEED, flatten, gather, global_batches, run_ranks, unpadded
 
@@ -79,7 +79,7 @@ def test_padding_is_known_wherever_samples_go(dataset, monkeypatch):
 
 
 def test_all_kinds_of_dataset_find_the_same_owners(cache, key, write, monkeypatch):
-    monkeypatch.setattr("kvd._sources._OWNERS_PER_REQUEST", 7)
+    monkeypatch.setattr("kvd._datasets.sources._OWNERS_PER_REQUEST", 7)
     names = [f"{c}/{i}.{kind}" for c in ("a", "a-b") for i in range(9) for kind in ("jpg", "txt")]
     write(dict.fromkeys(names, b"x"))
     listed = kvd.torch.Dataset(cache, key + "/")

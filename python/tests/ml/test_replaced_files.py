@@ -183,7 +183,7 @@ def test_index_without_stamps(data, opened):
 
 
 def test_indexer_without_the_mount(data, monkeypatch):
-    monkeypatch.setattr("kvd._stamps._take_stamp", lambda *_: None)
+    monkeypatch.setattr("kvd._datasets.formats.stamps._take_stamp", lambda *_: None)
     data.swap()
     data.index()
     assert data.read() == data.new_samples

@@ -13,9 +13,9 @@ import safetensors.torch
 import torch
 
 import kvd
-from kvd._connection import Connection
-from kvd._safetensors import split_url
-from kvd._segment import Arena
+from kvd._agent.connection import Connection
+from kvd._agent.segment import Arena
+from kvd._models.model import split_url
 from kvd._types import encode_consistency
 from kvd.torch import load_safetensors
 from ranks import SEED
@@ -71,7 +71,7 @@ def test_every_dtype_at_any_offset(s3_url, write, origin, key, tmp_path):
 
 @pytest.mark.parametrize("transport", ["shm", "tcp", "grpc"])
 def test_names_and_rows(s3, key, write, transport, monkeypatch):
-    monkeypatch.setattr("kvd._tensors._CPU_LOAD_HEADROOM", 1 << 20)
+    monkeypatch.setattr("kvd._models.tensors._CPU_LOAD_HEADROOM", 1 << 20)
     rng = random.Random(SEED)
     dtypes = common_dtypes()
     tensors = {
@@ -298,8 +298,8 @@ def version(number):
 def after_first_tensor(monkeypatch):
     """Run a function once a load has read its first tensor, and before it reads the others."""
     fill_ranges = Arena.fill_ranges
-    monkeypatch.setattr("kvd._stream.MAX_KEYS", 1)
-    monkeypatch.setattr("kvd._stream._MAX_REQUESTS", 1)
+    monkeypatch.setattr("kvd._models.stream.MAX_KEYS", 1)
+    monkeypatch.setattr("kvd._models.stream._MAX_REQUESTS", 1)
     actions = []
 
     def intercept(*arguments):
@@ -316,7 +316,7 @@ def test_hosts_begin_at_different_tensors(cache, key, write, monkeypatch):
     write(sharded(tensors, 1))
     firsts = set()
     for host in range(16):
-        monkeypatch.setattr("kvd._tensors._host_id", f"host-{host}".encode)
+        monkeypatch.setattr("kvd._models.tensors._host_id", f"host-{host}".encode)
         got = load_safetensors(cache, key)
         assert_same(got, tensors)
         _, first = min((tensor.data_ptr(), name) for name, tensor in got.items())

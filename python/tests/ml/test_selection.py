@@ -25,8 +25,8 @@ from datasets.data_files import SPLIT_KEYWORDS, DataFilesDict, get_data_patterns
 import kvd
 import kvd.index
 from archives import numbered_tar
-from kvd import _splits
-from kvd._selection import describe_splits
+from kvd._datasets.selection import splits as _splits
+from kvd._datasets.selection.selection import describe_splits
 from kvd.torch import (
     Dataset,
     ImageFolder,
@@ -532,7 +532,7 @@ def test_a_split_may_have_several_entries_in_a_card(root, write):
 
 
 def test_the_card_of_a_revision_is_awaited(root, write, monkeypatch):
-    monkeypatch.setattr("kvd._card_search._CARD_TIMEOUT_NS", 1)
+    monkeypatch.setattr("kvd._datasets.selection.card_search._CARD_TIMEOUT_NS", 1)
     write_with_card(write, *WIKIPEDIA)
     with kvd.Client(f"file://{root}") as client:
         client.tag("v1")
@@ -553,7 +553,7 @@ def test_a_revision_outlives_its_card(root, write):
 
 
 def test_a_cached_revision_needs_no_card_while_the_bucket_is_down(s3, s3_url, write, monkeypatch):
-    monkeypatch.setattr("kvd._card_search._CARD_TIMEOUT_NS", 10**9 // 2)
+    monkeypatch.setattr("kvd._datasets.selection.card_search._CARD_TIMEOUT_NS", 10**9 // 2)
     write({"a/0.bin": b"1", "a/1.bin": b"2"})
     with kvd.Client(f"{s3_url}/a") as client:
         client.tag("v1")

@@ -14,7 +14,7 @@ from torch.utils.data import ConcatDataset
 import kvd
 import kvd.torch
 from cluster import dev_cluster, eventually, s3_server
-from kvd._meter import IDLE, WAIT, Meter
+from kvd._agent.meter import IDLE, WAIT, Meter
 from kvd.torch import DataLoader
 
 SAMPLES = 100_000

@@ -14,8 +14,8 @@ import torch
 
 import kvd
 from cluster import eventually
+from kvd._agent.segment import Arena
 from kvd._errors import AgentError
-from kvd._segment import Arena
 from kvd.torch import load_safetensors, stream_safetensors
 from ranks import SEED
 from weights import assert_same, random_tensor, segments, sharded, stream_threads, tensor_memory
@@ -28,14 +28,14 @@ BOUND = 2 * (LARGEST + HEADROOM)
 @pytest.fixture(autouse=True)
 def arenas(s3, monkeypatch, cache):  # s3 must outlast the patches of no_cluster
     """All arenas that the test has opened. Nothing of a stream may outlast the test."""
-    monkeypatch.setattr("kvd._tensors._MAX_HEADROOM", HEADROOM)
+    monkeypatch.setattr("kvd._models.tensors._MAX_HEADROOM", HEADROOM)
     opened = []
 
     def open_arena(size):
         opened.append(Arena(size))
         return opened[-1]
 
-    monkeypatch.setattr("kvd._stream.Arena", open_arena)
+    monkeypatch.setattr("kvd._models.stream.Arena", open_arena)
     if segments(os.getpid()):
         gc.collect()  # frees the tensors of earlier tests
     yield opened
@@ -104,7 +104,7 @@ def test_next_tensor_is_read_while_the_caller_works(cache, key, write, monkeypat
 def test_all_ranks_get_one_order(cache, key, model, monkeypatch):
     orders = set()
     for rank in range(3):
-        monkeypatch.setattr("kvd._tensors._host_id", f"host-{rank}".encode)
+        monkeypatch.setattr("kvd._models.tensors._host_id", f"host-{rank}".encode)
         names = random.Random(rank).sample(list(model), len(model))
         rows = dict.fromkeys(model, slice(rank, rank + 1))
         got = copy(stream_safetensors(cache, key, names=names, rows=rows))
@@ -176,7 +176,7 @@ def test_interrupted_cleanup_completes(cache, key, model, monkeypatch):
 
 
 def test_lack_of_memory_is_an_error(cache, key, model, monkeypatch):
-    monkeypatch.setattr("kvd._stream.Arena", lambda _: Arena(1 << 60))
+    monkeypatch.setattr("kvd._models.stream.Arena", lambda _: Arena(1 << 60))
     with pytest.raises(kvd.ExhaustedError):
         copy(stream_safetensors(cache, key))
 
@@ -184,10 +184,10 @@ def test_lack_of_memory_is_an_error(cache, key, model, monkeypatch):
 def test_program_exits_with_an_open_stream(key, write):
     write({"value": bytes(8)})
     program = f"""
-import kvd, kvd._stream
+import kvd, kvd._models.stream
 client = kvd.Client("cache")
 ranges = [(b"{key}/value", 0, 8)] * 9
-stream = kvd._stream.stream_ranges(client._pool, client._scope, ranges, 0, len)
+stream = kvd._models.stream.stream_ranges(client._pool, client._scope, ranges, 0, len)
 view = next(stream)
 """
     result = subprocess.run([sys.executable, "-c", program], capture_output=True)

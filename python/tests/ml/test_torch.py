@@ -55,7 +55,7 @@ def test_copy_while_reading_ahead(dataset, clone):
 
 
 def test_dataset_reads_the_listed_versions(cache, origin, key, monkeypatch):
-    monkeypatch.setattr("kvd._batch.MAX_BUFFER", 1 << 20)
+    monkeypatch.setattr("kvd._agent.batch.MAX_BUFFER", 1 << 20)
     files, old = [origin / f"{key}-{i}" for i in range(2)], os.urandom(3 << 20)
     for file in files:
         file.write_bytes(old)
@@ -84,7 +84,7 @@ def test_tensors_keep_their_views_alive(client, key, data):
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_agent_killed_in_mid_epoch(client, dataset, workers, monkeypatch):
-    monkeypatch.setattr("kvd._readahead._MIN_REQUEST", 2)
+    monkeypatch.setattr("kvd._loader.readahead._MIN_REQUEST", 2)
     batches = iter(kvd.torch.DataLoader(dataset, 2, num_workers=workers))
     first = list(itertools.islice(batches, 6))
     os.kill(client.stats().agent_pid, signal.SIGKILL)
@@ -106,7 +106,7 @@ def test_transform_errors_name_the_key(client, key, data, transform, workers):
 @pytest.mark.parametrize("workers", [0, 2])
 def test_stats(key, data, monkeypatch, workers):
     monkeypatch.setenv("KVD_JOB", key)
-    monkeypatch.setattr("kvd.torch.placement", lambda: (3, 4))
+    monkeypatch.setattr("kvd._datasets.dataset.placement", lambda: (3, 4))
     with kvd.Client() as client:
         client.get(min(data))  # leaves a used buffer behind
         dataset = kvd.torch.Dataset(client, key, lambda *_: time.sleep(0.005) or 0)

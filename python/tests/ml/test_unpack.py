@@ -25,8 +25,8 @@ import kvd
 import kvd.index
 from archives import numbered_tar
 from cluster import running
-from kvd import _parquet
-from kvd._schema import Schema
+from kvd._datasets.formats import parquet as _parquet
+from kvd._datasets.formats.schema import Schema
 from kvd.torch import DataLoader, JsonLinesDataset, Mixture, ParquetDataset, TarDataset
 from ranks import SEED, flatten, global_batches, run_ranks
 
@@ -520,7 +520,7 @@ def test_the_revision_is_that_of_the_files(url, index, unpack, tmp_path):
 def test_cached_datasets_open_at_a_tag_while_the_bucket_is_down(
     s3, s3_url, write, origin, key, monkeypatch
 ):
-    monkeypatch.setattr("kvd._samples._LIST_TIMEOUT_NS", 10**9 // 2)
+    monkeypatch.setattr("kvd._datasets.samples._LIST_TIMEOUT_NS", 10**9 // 2)
     write({"tar/a.tar": numbered_tar(range(3)), "data/a.parquet": parquet_of({"id": range(3)})})
     kvd.index.main([s3_url, f"file://{origin}/{key}-built", "--unpack"])
     shutil.copytree(origin / f"{key}-built", origin / f"{key}-index")  # the bucket is read-only

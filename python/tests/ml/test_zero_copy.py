@@ -111,7 +111,7 @@ def test_device_writes_straight_to_the_tensor(host, remote, key, value):
 
 
 def test_batches_and_errors(host, key, monkeypatch):
-    monkeypatch.setattr("kvd._into.MAX_KEYS", 7)
+    monkeypatch.setattr("kvd._agent.into.MAX_KEYS", 7)
     values = {f"{key}/{i}": os.urandom(i * 77_777 % 1_200_000) for i in range(20)}
     keys = [*reversed(values), f"{key}/7"]
     want = b"".join(values[k] for k in keys)
@@ -362,7 +362,8 @@ def read(request):
 
 @pytest.fixture
 def model(write, monkeypatch):
-    monkeypatch.setattr("kvd._tensors._host_id", lambda: b"")  # which begins with the first tensor
+    # A host with this ID begins with the first tensor.
+    monkeypatch.setattr("kvd._models.tensors._host_id", lambda: b"")
     tensors = {f"t{i}": random_tensor((SIZE // 8,)) for i in range(8)}
     write(sharded(tensors, 1))
     return tensors

@@ -7,15 +7,16 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-from .._connection import Connection, Op
+from .._agent.connection import Connection, Op
+from .._agent.meter import IDLE, WAIT
+from .._base.log import log
+from .._datasets.base import BaseDataset
+from .._datasets.locality import Owner, OwnerMap
+from .._datasets.samples import FileSamples
+from .._datasets.windows import WindowHints
 from .._errors import Error, InvalidError
-from .._locality import Owner, OwnerMap
-from .._log import log
-from .._meter import IDLE, WAIT
-from .._samples import FileSamples
-from .._windows import WindowHints
 from .job import Job
-from .layout import BaseDataset, Layout, stored_samples
+from .layout import Layout, stored_samples
 from .plan import Cursor, Plan
 
 _CHECKS_PER_WINDOW = 16

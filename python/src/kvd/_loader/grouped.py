@@ -11,9 +11,9 @@ import numpy as np
 import torch.utils.data
 from numpy.typing import ArrayLike
 
+from .._datasets.bad_samples import is_sample_error
+from .._datasets.locality import Indices
 from .._errors import BadSampleError, InvalidError
-from .._locality import Indices
-from .failures import is_sample_error
 from .mixture import get_items
 
 T = TypeVar("T")

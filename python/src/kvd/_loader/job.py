@@ -2,26 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import torch.distributed as dist
 
+from .._datasets.base import placement
 from .._errors import InvalidError, RevisionMismatchError
 from .epochs import PEERS, EpochCheck
 
 T = TypeVar("T")
-
-
-def placement() -> tuple[int, int] | None:
-    """Return this process's rank and the number of ranks, if it is part of a distributed job."""
-    if dist.is_available() and dist.is_initialized():
-        return dist.get_rank(), dist.get_world_size()
-    if "RANK" in os.environ and "WORLD_SIZE" in os.environ:  # set by torchrun
-        return int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    return None
 
 
 class Job:

@@ -5,57 +5,20 @@ from __future__ import annotations
 import abc
 import hashlib
 import math
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import Sequence, Sized
 from typing import Any
 
 import numpy as np
 from torch.utils.data import ConcatDataset, IterableDataset, Subset
 
+from .._datasets.base import BaseDataset, indexes_like
+from .._datasets.locality import Indices
+from .._datasets.permutation import Spans
+from .._datasets.samples import FileSamples
+from .._datasets.sources import Source
 from .._errors import InvalidError
-from .._locality import Indices
-from .._meter import Meter
-from .._outage import OutagePolicy
-from .._permutation import Spans
-from .._samples import FileSamples
-from .._sources import Sample, Source
 from .grouped import GroupedDataset
 from .mixture import Mixture, check_no_omissions, group_by, locate
-
-HAD_HIDDEN_FILES = (
-    "the state is from a version of kvd that took hidden files or directories, such as .DS_Store, "
-    "for samples or classes, so the samples or their labels would shift; resume with that version, "
-    "or load the model without this state"
-)
-
-
-class BaseDataset(abc.ABC):
-    """What the loader needs of kvd's datasets."""
-
-    _source: Source
-    _outages: OutagePolicy
-    _is_agreed: bool
-    """Whether all ranks are known to have the same samples."""
-
-    @abc.abstractmethod
-    def __len__(self) -> int: ...
-
-    @abc.abstractmethod
-    def _return_to(self, revision: str | None, digest: str) -> None:
-        """Switch to `revision`, if that is allowed and gives the dataset this digest."""
-
-    @abc.abstractmethod
-    def _had_hidden_files(self, digest: str) -> bool:
-        """Report whether `digest` identifies the dataset's samples together with hidden files."""
-
-    @abc.abstractmethod
-    def _load_from(
-        self, read: Callable[[], list[Sample]], indices: list[int], window: int | None
-    ) -> list[Any]:
-        """Like `__getitems__`, but get the values at `indices` from `read`."""
-
-    @abc.abstractmethod
-    def _meter(self, loop: bool = False) -> Meter:
-        """Return the calling thread's meter."""
 
 
 def stored_samples(dataset: Any) -> Source | None:
@@ -63,14 +26,6 @@ def stored_samples(dataset: Any) -> Source | None:
     if isinstance(dataset, BaseDataset) and len(dataset) == len(dataset._source):
         return dataset._source
     return None
-
-
-def indexes_like(dataset: Any, base: type) -> bool:
-    """Report whether `dataset` is a `base` that overrides none of the methods that read it."""
-    methods = "__getitem__", "__getitems__", "__len__"
-    return isinstance(dataset, base) and all(
-        getattr(type(dataset), name, None) is getattr(base, name, None) for name in methods
-    )
 
 
 class Node(abc.ABC):
@@ -292,24 +247,6 @@ class Layout:
         for source, revision, digest in zip(self.sources, revisions, digests, strict=False):
             if isinstance(source, BaseDataset) and id(source) not in fixed:
                 source._return_to(revision, digest)
-
-
-def advise_revisions(saved: list[str | None], current: list[str | None]) -> str:
-    """Return the end of a message that says how to resume from the `saved` revisions."""
-    if saved == current or not any(saved):
-        return ""
-    if not any(current):
-        return "; if the dataset is now inside a wrapper class, copy its digest to the wrapper"
-    saved = [revision for revision in saved if revision]
-    if len(saved) == 1:
-        return (
-            f"; create the dataset with revision={saved[0]!r} or, on another host or cluster, "
-            "with the file that has this revision"
-        )
-    return (
-        f"; create the datasets with the revisions {saved}, in this order, or, on another host or "
-        "cluster, with the files that have them"
-    )
 
 
 def _digest_of(source: Any) -> str:

@@ -15,17 +15,18 @@ from typing import Any, NoReturn
 import torch.distributed as dist
 import torch.utils.data
 
-from .._compat import LOADER_STATE, check_state
+from .._agent.ranges import CHUNK_SIZE
+from .._base.compat import LOADER_STATE, check_state
+from .._base.log import log
+from .._datasets.base import HAD_HIDDEN_FILES, BaseDataset, advise_revisions, placement
+from .._datasets.locality import OwnerMap
 from .._errors import InvalidError, NotListedError, UnknownRevisionError
-from .._locality import OwnerMap
-from .._log import log
-from .._ranges import CHUNK_SIZE
 from .._types import require_positive
 from .cache import Hints, LoopTimer, agree_on_owners
 from .epochs import EpochCheck
 from .failures import Failure, OutOfStepError, break_cycle
-from .job import Job, placement
-from .layout import HAD_HIDDEN_FILES, BaseDataset, Layout, advise_revisions
+from .job import Job
+from .layout import Layout
 from .order import Component, components_of, continued
 from .padding import AcceleratePass, Padding
 from .plan import Cursor, Options, Plan

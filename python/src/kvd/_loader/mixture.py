@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 import numpy as np
 import torch.utils.data
 
+from .._datasets.locality import Indices
+from .._datasets.permutation import Interleaving
 from .._errors import InvalidError
-from .._locality import Indices
-from .._permutation import Interleaving
 from .._types import require_positive
 
 T = TypeVar("T")

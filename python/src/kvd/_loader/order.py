@@ -8,8 +8,8 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from .._locality import Indices
-from .._permutation import Interleaving, Permutation, Spans, Windows
+from .._datasets.locality import Indices
+from .._datasets.permutation import Interleaving, Permutation, Spans, Windows
 from .layout import Combination, Node
 from .mixture import group_by
 

@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from .._base.exit import on_normal_exit
 from .._errors import InvalidError
-from .._exit import on_normal_exit
 
 _UNREAD = (
     "the last step of a pass repeated samples to keep the ranks in step, which distorts a metric, "

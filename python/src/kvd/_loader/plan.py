@@ -8,9 +8,9 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from .._datasets.locality import Indices, OwnerMap
+from .._datasets.permutation import Permutation, Spans
 from .._errors import InvalidError
-from .._locality import Indices, OwnerMap
-from .._permutation import Permutation, Spans
 from .layout import Layout
 from .mixture import group_by
 from .order import Component, components_of, shuffled

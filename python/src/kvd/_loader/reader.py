@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch.utils.data
 
+from .._datasets.bad_samples import is_sample_error
+from .._datasets.locality import Indices
 from .._errors import BadSampleError
-from .._locality import Indices
-from .._readahead import ReadAhead
-from .failures import Failure, is_sample_error
+from .failures import Failure
 from .layout import stored_samples
 from .plan import Cursor, Plan
+from .readahead import ReadAhead
 from .streams import MISSING, Part, Stream
 
 # A worker computes this many of its samples at a time. Read-ahead stops at the end of each such

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import contextvars
 import functools
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from .._datasets.bad_samples import is_sample_error
+from .._datasets.base import unidentified_source
+from .._datasets.locality import Indices
 from .._errors import BadSampleError
-from .._locality import Indices
-from .._readahead import ReadAhead
-from .failures import is_sample_error
 from .layout import Layout, stored_samples
 from .mixture import get_items, group_by
+from .readahead import ReadAhead
 
 MISSING = object()
 """Takes the place of a bad sample, and of a group that has no other members."""
-
-unidentified_source = contextvars.ContextVar[str | None]("kvd_unidentified_source", default=None)
-"""The class of the source that is being read, if the ranks could compare only its length.
-
-A dataset of kvd's that is read meanwhile is inside a wrapper, which may select any of its samples.
-"""
 
 
 class Part(NamedTuple):

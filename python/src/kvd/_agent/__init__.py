@@ -1,0 +1,1 @@
+"""The connection to the agent: requests, shared memory, open files and locks."""

@@ -1,0 +1,380 @@
+"""File objects that stream values of up to 5 TiB.
+
+Data passes to and from the agent in blocks. A shared buffer has room for two, so that this process
+can copy one while the agent transfers the other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import opcode
+import operator
+import os
+import queue
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+from .._base.log import log
+from .._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
+from .._types import Info, decode_items, decode_key, encode_value
+from . import unclosed
+from .buffer import SharedBuffer
+from .connection import Connection, Op, Pool, Scope, new_handle
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+    from .._base.tensor_bytes import Memory
+
+_READ_BLOCK = 8 << 20
+_MIN_READ = 4 << 10
+_WRITE_BLOCK = 1 << 20
+_END_OF_INPUT = StopIteration, StopAsyncIteration, EOFError, queue.Empty
+
+
+def describe(connection: Connection, op: int, key: bytes, scope: Scope, args: object = 0) -> Info:
+    """Run a STAT request, or an OPEN request, whose arguments include the handle."""
+    body, trailer = connection.call(op, [key], args, scope)
+    if "failures" in trailer:
+        raise from_failure(trailer["failures"][0], key)
+    return next(decode_items(body))
+
+
+class _RawReader(io.RawIOBase):
+    """A value that the agent keeps open under a handle. Each read borrows a connection."""
+
+    mode = "rb"
+    needed = 0
+    """The offset up to which the caller needs data. The buffered reader asks for more."""
+
+    def __init__(self, pool: Pool, key: bytes, scope: Scope, again: bool) -> None:
+        self._pool, self._key, self._scope = pool, key, scope
+        self._position = 0
+        self._sequential = 0  # bytes read since the last seek
+        self._handle = new_handle()
+        self._pid = 0  # of the process that has opened the handle
+        args = {"handle": self._handle, "again": again}
+        self.info = pool.run(describe, Op.OPEN, key, scope, args)
+        self._pid = os.getpid()
+        self.name = self.info.key
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        bases = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.info.size}
+        if whence not in bases or bases[whence] + operator.index(offset) < 0:
+            raise OSError(errno.EINVAL, f"cannot seek to offset {offset} with whence={whence}")
+        position = bases[whence] + offset
+        if position != self._position:
+            self._sequential = 0
+            self.needed = 0
+        self._position = position
+        return position
+
+    def tell(self) -> int:
+        return self._position
+
+    def readinto(self, buffer: Buffer) -> int:
+        # After a seek, return little more than the caller needs, so that random reads stay small.
+        wanted = max(self.needed - self._position, self._sequential, _MIN_READ)
+        size = max(0, min(self.info.size - self._position, wanted))
+        target = memoryview(buffer).cast("B")[:size]
+        if target:
+            self._pool.run(self._read, target)
+        self._position += len(target)
+        self._sequential += len(target)
+        return len(target)
+
+    def _read(self, connection: Connection, target: memoryview) -> None:
+        slot, buffer = connection.buffer(min(len(target), 2 * _READ_BLOCK))
+        memory = memoryview(buffer.memory)
+
+        def request(done: int) -> memoryview:
+            """Ask for the block after `done` bytes, and return the memory that will hold it."""
+            start = done % (2 * _READ_BLOCK)
+            size = min(len(target) - done, _READ_BLOCK)
+            offset = self._position + done
+            args = {"handle": self._handle, "offset": offset, "start": start, "size": size}
+            connection.send(Op.READ, args=args, slot=slot)
+            return memory[start : start + size]
+
+        requested = request(0)
+        for done in range(0, len(target), _READ_BLOCK):
+            while connection.receive()[1].get("result") == "reopen":
+                self._reopen(connection)
+                request(done)
+            block = requested
+            end = done + len(block)
+            if end < len(target):
+                requested = request(end)
+            target[done:end] = block
+
+    def _reopen(self, connection: Connection) -> None:
+        """Open the value again after a fork or an agent exit."""
+        handle = new_handle()  # the file's own handle must never name another version
+        args = {"handle": handle, "again": True}
+        with contextlib.suppress(NotFoundError):
+            if describe(connection, Op.OPEN, self._key, self._scope, args) == self.info:
+                self._handle = handle
+                self._pid = os.getpid()
+                return
+            connection.call(Op.CLOSE, args=handle)
+        raise ChangedError(f"key {self.name!r} changed during the read; open it again")
+
+    def close(self) -> None:
+        if self.closed:
+            return
+        super().close()
+        if self._pid == os.getpid() and not sys.is_finalizing():
+            with contextlib.suppress(Error):  # the agent closes the value along with the client
+                self._pool.run(Connection.call, Op.CLOSE, (), self._handle)
+
+
+class Reader(io.BufferedReader):
+    """A seekable binary file that reads one version of a value. See `Client.open`.
+
+    If that version is no longer available, reads raise `ChangedError`. They never continue in
+    another version.
+
+    The cluster keeps a value that it stores itself until the file is closed, even if the key is
+    overwritten or deleted. It may drop the old value earlier if the client cannot reach the key's
+    shard for half a minute, or if a read-only token has too many replaced values open. Once an
+    object of a bucket has been replaced or deleted there, only its cached parts remain available.
+    In a namespace that evicts, reads may raise `ChangedError` at any time.
+
+    After a fork, the child opens the key again, so its reads raise `ChangedError` if the key has
+    changed. The same happens if the agent, which is the helper process that performs the reads,
+    exits.
+    """
+
+    info: Info
+    """Describes the version that the file reads."""
+    size: int
+    """The length of the value in bytes."""
+
+    def __init__(self, pool: Pool, key: bytes, scope: Scope, again: bool = False) -> None:
+        # A get that opens its key `again` has already been counted as a hit or a miss.
+        self._raw = _RawReader(pool, key, scope, again)
+        super().__init__(self._raw, buffer_size=256 << 10)
+        self.info = self._raw.info
+        self.size = self.info.size
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        # With an exact size, the base class allocates the result once and reads in large blocks.
+        position = self.tell()
+        remaining = max(0, self.size - position)
+        size = remaining if size is None or size < 0 else min(size, remaining)
+        self._raw.needed = position + size
+        return super().read(size)
+
+    def readinto(self, buffer: Buffer, /) -> int:
+        self._raw.needed = self.tell() + memoryview(buffer).nbytes
+        return super().readinto(buffer)
+
+
+def _exceptions_in_progress() -> list[BaseException]:
+    """Return the exception that this thread is handling, and those that it has interrupted."""
+    errors: list[BaseException] = []
+    error = sys.exc_info()[1]
+    while error is not None and not any(error is each for each in errors):
+        errors.append(error)
+        error = error.__context__
+    return errors
+
+
+def _is_leaving_with_block(error: BaseException) -> bool:
+    """Report whether a `with` statement is handling an exception, and not `except` or `finally`."""
+    if not error.__traceback__:
+        return False
+    frame = error.__traceback__.tb_frame
+    return frame.f_code.co_code[frame.f_lasti] == opcode.opmap["WITH_EXCEPT_START"]
+
+
+if TYPE_CHECKING:
+    # Functions such as torch.save are annotated to take an IO[bytes]. Type checkers accept only its
+    # subclasses, to which their stubs add the standard library's files in this way.
+    class _BinaryFile(io.BufferedIOBase, BinaryIO):
+        name: str
+        mode: str
+else:
+    _BinaryFile = io.BufferedIOBase
+
+
+class Writer(_BinaryFile):
+    """A binary file that replaces a value atomically when it is closed. See `Client.open`.
+
+    The key is left unchanged if a write fails, if the `with` block raises an exception, or if the
+    file is never closed. The same holds if the file is closed during an exception that began after
+    it was opened, as by a `finally` clause, unless the file appends or an `except` block has caught
+    `StopIteration`. Writes are buffered, so the failure of one write may be raised by a later write
+    or by `close`.
+
+    A file that is neither closed nor aborted is an error. Once the file has been garbage-collected,
+    the next `Client.flush`, or `Client.open` for writing, raises `InvalidError` unless it is called
+    in an `except` block. Otherwise the process exits with status 1.
+    """
+
+    version = 0
+    """The version of the value, once the file is closed."""
+
+    _connection: Connection | None = None  # None once committed or aborted
+    _buffer: SharedBuffer | None = None
+    _slot = 0
+    _is_abandoned = False  # whether a finalizer closes the file, instead of the program
+
+    def __init__(
+        self, pool: Pool, key: bytes, options: dict[str, Any], append: bool = False
+    ) -> None:
+        self.name = decode_key(key)
+        self._pool = pool
+        self._pid = os.getpid()
+        self._start = 0  # of the block that is being filled, in the shared buffer
+        self._pending = 0  # bytes in that block
+        self._error: BaseException | None = None
+        self._earlier_exceptions = _exceptions_in_progress()
+        self.mode = "ab" if append else "wb"
+        op = Op.APPEND if append else Op.CREATE
+        self._connection, (_, trailer) = pool.begin(Connection.call, op, [key], options)
+        self._position: int = trailer.get("result", 0)
+
+    def writable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return self._position
+
+    def write(self, data: Memory, /) -> int:
+        view = encode_value(data)
+        with self._use_connection() as connection:
+            rest = view
+            while rest:
+                if not self._buffer:
+                    self._slot, self._buffer = connection.buffer(2 * _WRITE_BLOCK)
+                size = min(len(rest), _WRITE_BLOCK - self._pending)
+                start = self._start + self._pending
+                self._buffer.memory[start : start + size] = rest[:size]
+                self._pending += size
+                rest = rest[size:]
+                if self._pending == _WRITE_BLOCK:
+                    self._send_pending(connection)
+            self._position += len(view)
+        return len(view)
+
+    def close(self) -> None:
+        """Commit the value. The errors are the same as for `Client.put`."""
+        self._discard_if_incomplete()
+        if not self.closed:
+            self._commit()
+
+    def abort(self) -> None:
+        """Close the file and discard its contents, unless they are already committed."""
+        connection, self._connection = self._connection, None
+        self._buffer = None
+        self._earlier_exceptions = []
+        if connection:
+            connection.close()
+        super().close()
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:
+            self.close()
+        else:
+            self.abort()
+
+    def __del__(self) -> None:
+        # Do not close the file as the base class would: closing blocks and commits incomplete data.
+        self._discard_unclosed()
+
+    @property
+    def usable(self) -> bool:
+        """Whether this process can still commit the file."""
+        return self._connection is not None and not self._connection.closed
+
+    def _dealloc_warn(self, source: object) -> None:
+        """Note that a wrapper closes the file only because the wrapper is being finalized.
+
+        The wrappers of module `io` call this so that a local file can raise `ResourceWarning`.
+        """
+        self._is_abandoned = True
+
+    def _discard_if_incomplete(self) -> None:
+        """Abort a file that is about to be closed, if it may be only a part of a save."""
+        if self._is_abandoned:
+            self._discard_unclosed()
+            return
+        error = sys.exc_info()[1]
+        if self.closed or self.mode == "ab" or error is None:
+            return
+        if any(error is earlier for earlier in self._earlier_exceptions):
+            return
+        name = type(error).__name__
+        may_be_complete = isinstance(error, _END_OF_INPUT) and not _is_leaving_with_block(error)
+        if may_be_complete and isinstance(error, StopIteration | StopAsyncIteration):
+            return
+        self.abort()
+        if may_be_complete:
+            # A truncated gzip file raises EOFError too, and a stalled producer causes Empty.
+            unclosed.report(
+                f"discarded {self.name!r}: it was closed during {name}, so it may be incomplete; "
+                "close it after the except block, or call abort"
+            )
+        else:
+            log.warning("discarding %r: it was closed during %s", self.name, name)
+
+    def _discard_unclosed(self) -> None:
+        """Abort a file that the program has not closed, and report the loss."""
+        # Not `usable`, since the file is also lost if its client has been closed first.
+        is_lost = self._connection is not None and not self._error and self._pid == os.getpid()
+        self.abort()
+        if is_lost:
+            unclosed.report(
+                f"discarded {self.name!r}: the file was never closed, so it may be incomplete; "
+                "write it in a with block, or call close or abort"
+            )
+
+    def _send_pending(self, connection: Connection) -> None:
+        """Pass the current block to the agent, and switch to the other one."""
+        if self._pending:
+            self._await_block(connection)
+            args = {"start": self._start, "size": self._pending}
+            connection.send(Op.WRITE, args=args, slot=self._slot)
+            self._start = _WRITE_BLOCK - self._start
+            self._pending = 0
+
+    @staticmethod
+    def _await_block(connection: Connection) -> None:
+        """Wait until the agent has taken the block that was sent last, and raise its error."""
+        if not connection.ready:
+            connection.receive()
+
+    def _commit(self) -> None:
+        try:
+            with self._use_connection() as connection:
+                self._send_pending(connection)
+                self._await_block(connection)
+                _, trailer = connection.mutate(Op.COMMIT)
+            self.version, self._connection = trailer["result"], None
+            self._pool.release(connection)
+        finally:
+            self.abort()
+
+    @contextlib.contextmanager
+    def _use_connection(self) -> Iterator[Connection]:
+        """Use the connection and abort on any error, so a partial value cannot be committed."""
+        if self._error:
+            raise self._error
+        if not self._connection or self._connection.closed:
+            raise InvalidError(f"file {self.name!r} is closed or was opened in the parent process")
+        try:
+            yield self._connection
+        except BaseException as error:
+            self._error = error
+            self._connection.close()
+            raise

@@ -1,0 +1,1 @@
+"""Small parts that several directories share, and that need no agent."""

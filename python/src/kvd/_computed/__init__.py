@@ -1,0 +1,1 @@
+"""Computed values, which `Client.get_or_compute` caches."""

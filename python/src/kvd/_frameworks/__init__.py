@@ -1,0 +1,1 @@
+"""Lets training frameworks use `kvd.torch.DataLoader`."""

@@ -1,0 +1,239 @@
+"""The file objects of the fsspec file system."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import io
+import sys
+import traceback
+import weakref
+from typing import TYPE_CHECKING, Any
+
+from fsspec import AbstractFileSystem
+from fsspec.caching import BaseCache
+from fsspec.compression import compr
+from fsspec.spec import AbstractBufferedFile
+
+from .._agent import unclosed
+from .._agent.connection import Op, Scope
+from .._agent.files import Reader, Writer, describe
+from .._client import Client
+from .._errors import ConflictError, Error, InvalidError, NotFoundError
+from .._types import encode_consistency, encode_key
+from .listings import changing
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
+
+COPY_BLOCK = 4 << 20
+
+
+class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
+    """Reads one version of a value. It takes ownership of `reader`.
+
+    The reader already buffers and reads ahead, so there is normally no fsspec cache on top of it.
+    """
+
+    loc: int
+
+    def __init__(
+        self, fs: AbstractFileSystem, reader: Reader, details: dict[str, Any], **options: Any
+    ) -> None:
+        self._reader = reader
+        # A method would put the file in a cycle with its cache, and keep it open until collected.
+        self._fetch_range = functools.partial(_read_range, reader)
+        self.details = details
+        self.name = details["name"]
+        super().__init__(fs, details["name"], "rb", **options)
+
+    # The base class implements the next two methods by copying whole blocks.
+
+    def readinto(self, buffer: Buffer) -> int:
+        if type(self.cache) is not BaseCache:
+            return int(super().readinto(buffer))
+        self._reader.seek(self.loc)
+        size = self._reader.readinto(buffer)
+        self.loc += size
+        return size
+
+    def readline(self, size: int | None = -1) -> bytes:
+        self._reader.seek(self.loc)
+        line = self._reader.readline(size)
+        self.loc += len(line)
+        return line
+
+    def close(self) -> None:
+        super().close()
+        if self.closed:
+            self._reader.close()
+
+
+def _read_range(reader: Reader, start: int, end: int) -> bytes:
+    reader.seek(start)
+    return reader.read(max(0, end - start))
+
+
+class WriteFile(Writer):
+    """A writer that can defer its commit to the end of an fsspec transaction.
+
+    Like every fsspec file, and unlike `Writer`, it is committed when it is garbage-collected. But
+    nothing tells a forgotten `close` from a save that has failed, so such a file never replaces
+    another. It is discarded instead, and module `unclosed` reports that.
+    """
+
+    blocksize = COPY_BLOCK
+    autocommit = False  # until the constructor has finished
+
+    def __init__(
+        self,
+        fs: AbstractFileSystem,
+        client: Client,
+        key: str,
+        autocommit: bool,
+        options: dict[str, Any],
+        append: bool,
+    ) -> None:
+        # A transaction has yet to commit the files that were closed before this one is opened.
+        options = {**options, "ordered_by_commit": not autocommit}
+        super().__init__(client._pool, encode_key(key), options, append)
+        self.fs = fs
+        self.path = fs._strip_protocol(f"{client.namespace}/{key}")
+        self.full_name = fs.unstrip_protocol(self.path)
+        self._exclusive = options["if_version"] == 0
+        # Refer to the connection from outside the file. If both were garbage in one reference
+        # cycle, the collector would close the connection before __del__ could commit.
+        weakref.finalize(self, id, self._connection).atexit = False
+        if autocommit:
+            unclosed.watch(self)
+        self.autocommit = autocommit
+
+    @property
+    def loc(self) -> int:
+        return self.tell()
+
+    def flush(self, force: bool = False) -> None:
+        """Do nothing. As in object stores, the contents are stored when the file is closed."""
+
+    def close(self) -> None:
+        self._discard_if_incomplete()
+        if self.autocommit and not self.closed:
+            self.commit()
+        io.BufferedIOBase.close(self)
+
+    def commit(self) -> None:
+        try:
+            with changing(self.path):
+                self._commit()
+        except ConflictError as error:
+            if self._exclusive:
+                raise FileExistsError(errno.EEXIST, str(error), self.path) from error
+            raise
+        self.fs._file_created(self.path)
+
+    def discard(self) -> None:
+        self.abort()
+
+    def _discard_unclosed(self) -> None:
+        """Abort a file that the program has not closed, unless it destroys no other value."""
+        if not self.usable or self.mode == "ab":
+            return
+        scope = Scope(encode_consistency("linearizable"), timeout_ns=self._pool.timeout_ns)
+        try:
+            self._pool.run(describe, Op.STAT, encode_key(self.name), scope, {})
+            reason = "it would replace an existing file"
+        except NotFoundError:
+            return
+        except Error as error:
+            reason = f"it might replace an existing file ({error})"
+        self.abort()
+        unclosed.report(
+            f"discarded {self.name!r}: the file was never closed, so it may be incomplete, and "
+            f"{reason}; write it in a with block, or call close"
+        )
+
+    def __reduce__(self) -> Any:
+        raise InvalidError(f"cannot pickle {self.path!r}: it is open for writing")
+
+    def __del__(self) -> None:
+        self._is_abandoned = True
+        try:
+            if self.usable and self.autocommit:
+                self.close()
+        except Exception as error:  # which Python would ignore
+            unclosed.report(f"failed to store {self.path!r}, which was never closed: {error}")
+        finally:
+            self.abort()
+
+
+class CompressedFile(io.BufferedIOBase):
+    """A compressor that commits its file when it is closed. Most codecs leave the file open."""
+
+    def __init__(self, file: WriteFile, codec: str) -> None:
+        self._file, self._stream = file, compr[codec](file, mode="w")
+
+    def writable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return int(self._stream.tell())
+
+    def write(self, data: Any, /) -> int:
+        return int(self._stream.write(data))
+
+    def close(self) -> None:
+        if self.closed:
+            return
+        super().close()
+        if not self._file.closed:
+            with self._file:
+                self._stream.close()
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:
+            self.close()
+        else:
+            self._file.abort()
+            with contextlib.suppress(Exception):  # the compressor cannot write to an aborted file
+                self.close()
+
+    def _dealloc_warn(self, source: object) -> None:
+        self._file._dealloc_warn(source)
+
+    def __del__(self) -> None:
+        if self._file.usable:
+            self._dealloc_warn(self)
+            self.close()
+
+
+class TextFile(io.TextIOWrapper):
+    """Text on top of a `WriteFile` or `CompressedFile`, which is discarded if its block raises."""
+
+    buffer: Any
+
+    def __exit__(self, error_type: type[BaseException] | None, *details: Any) -> None:
+        if error_type is None:
+            self.close()
+        else:
+            self.buffer.__exit__(error_type, *details)
+
+
+def is_upload_of_failed_save() -> bool:
+    """Report whether fsspec is calling because a file's `with` block has raised an exception.
+
+    A cache that is chained in front, such as `simplecache::`, writes to a local file. It uploads
+    that file at the end of the block, whether or not the block has raised. The cache does not call
+    us when the file is opened, so only the call stack tells this upload from an emergency save.
+    """
+    error = sys.exc_info()[1]
+    if error is None:
+        return False
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package == "fsspec" and frame.f_code.co_name == "__exit__":
+            # LocalTempFile names the arguments of __exit__, whereas OpenFile takes them as a tuple.
+            arguments = [frame.f_locals.get("exc_val"), *frame.f_locals.get("args", ())]
+            if any(argument is error for argument in arguments):
+                return True
+    return False

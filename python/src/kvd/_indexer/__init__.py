@@ -1,0 +1,1 @@
+"""The implementation of `python -m kvd.index`."""

@@ -1,0 +1,1 @@
+"""Loads the weights of models into tensors."""
