@@ -337,11 +337,12 @@ python-env-%: build
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
 	$(VENV)/python -u python/tools/demo.py
 
-python-smoke: python-env-core ## lint and test the Python package, except what needs PyTorch
-	cd python && $(VENV)/ruff check && $(VENV)/ruff format --check && $(VENV)/mypy --exclude 'torch|_tensors|_loader|lightning|transformers'
+python-smoke: python-env-core ## lint all Python code, and test the package except what needs PyTorch
+	$(VENV)/ruff check && $(VENV)/ruff format --check
 	cd python && $(VENV)/pytest --numprocesses 2 --dist worksteal --ignore tests/ml $(PYTEST_FLAGS)
 
-training-smoke: python-env-smoke ## run the tutorial, boto3 against kvd-s3 and beside kvd, and a two-rank job under accelerate (needs root)
+training-smoke: python-env-smoke ## check the package's types, and run the tutorial, boto3 against kvd-s3 and beside kvd, and a two-rank job under accelerate (needs root)
+	cd python && $(VENV)/mypy
 	cd python && $(VENV)/pytest 's3clients/test_clients.py::test_boto3[sidecar-http]'
 	cd python && $(VENV)/pytest 's3clients/test_faults.py::test_same_as_boto3[local-errors]'
 	cd python && $(VENV)/pytest 'tests/ml/test_tutorial.py::test_tutorial[bucket]' \
