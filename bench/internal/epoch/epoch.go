@@ -28,6 +28,8 @@ const (
 // The ways in which an epoch is read.
 const (
 	directS3   = "direct S3"
+	byDefault  = "default settings"
+	withMemory = "with --memory"
 	pageCache  = "the page cache"
 	valkey     = "Valkey"
 	overShm    = "shared memory"
@@ -73,10 +75,10 @@ func (b *benchmark) first(ctx context.Context, r *harness.Run) error {
 		return err
 	}
 	bucket := r.StartBucket(s3test.Dir(r.Dir))
-	systems := []string{harness.KVD, directS3}
-	rates, err := harness.Alternate(b.rounds, systems, func(system string) (rate float64, err error) {
+	ways := []string{byDefault, directS3, withMemory}
+	rates, err := harness.Alternate(b.rounds, ways, func(way string) (rate float64, err error) {
 		err = r.Sub(func(r *harness.Run) error {
-			rate, err = b.readCold(ctx, r, system, bucket)
+			rate, err = b.readCold(ctx, r, way, bucket)
 			return err
 		})
 		return rate, err
@@ -84,22 +86,34 @@ func (b *benchmark) first(ctx context.Context, r *harness.Run) error {
 	if err != nil {
 		return err
 	}
-	for _, system := range systems {
-		r.Add("First epoch", system, "MiB/s", rates[system]...)
+	for _, way := range []string{byDefault, withMemory} {
+		task := "First epoch, " + way
+		r.Add(task, harness.KVD, "MiB/s", rates[way]...)
+		r.Add(task, directS3, "MiB/s", rates[directS3]...)
 	}
+	r.Describe("--memory", b.memory())
 	return nil
 }
 
+// memory returns a node's --memory, which leaves room for its share of the dataset.
+func (b *benchmark) memory() string {
+	return fmt.Sprint((harness.GiB+dataset.Size(b.samples)/harness.Nodes)/harness.MiB, "MiB")
+}
+
 // readCold is like read with new readers and, for kvd, new nodes.
-func (b *benchmark) readCold(
-	ctx context.Context, r *harness.Run, system string, bucket *s3test.Server,
-) (float64, error) {
+func (b *benchmark) readCold(ctx context.Context, r *harness.Run, way string, bucket *s3test.Server) (float64, error) {
 	source := connect(dataset.S3, bucket.URL)
-	if system == harness.KVD {
-		nodes, err := r.StartKVD(ctx, "--store="+bucket.BucketURL(harness.Bucket))
+	if way != directS3 {
+		args := []string{"--store=" + bucket.BucketURL(harness.Bucket)}
+		if way == withMemory {
+			// Prefaulting is the default with --memory, but the harness turns it off.
+			args = append(args, "--memory="+b.memory(), "--prefault")
+		}
+		nodes, err := r.StartKVD(ctx, args...)
 		if err != nil {
 			return 0, err
 		}
+		harness.Settle(ctx, nodes.PIDs) // nodes with --memory fault it in after they have started
 		source = connectKVD(nodes, "shm")
 	}
 	readers, err := r.StartWorkers(ctx, readerProcesses, source)
