@@ -426,6 +426,8 @@ bench-smoke: build bin/bench ## run the benchmarks that need no Python, at small
 	unshare --mount bin/bench mount --samples 100 --size 16MiB --rounds 1
 	bin/bench s3 --objects 20 --size 16MiB --duration 100ms --rounds 1
 	bin/bench store --keys 500 --prefix-keys 500 --missed 500 --duration 100ms --rounds 1 --waits 3
+	bin/bench scan --keys 500 --rounds 1
+	unshare --mount bin/bench calls --scenarios go,mount-local,kvctl,s3-store --files many,checkpoint --many 2 --shards 2
 
 # A Debian version must start with a digit, which a commit hash may not.
 RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION))

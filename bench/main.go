@@ -35,7 +35,7 @@ func main() {
 	}
 	cmd.CompletionOptions.DisableDefaultCmd = true
 	cmd.AddCommand(hosts.Command(), epoch.Command(), checkpoint.Command(), mount.Command(), s3.Command(),
-		store.Command(), calls.Command(), scale.Command())
+		store.Command(), store.ScanCommand(), calls.Command(), scale.Command())
 	if err := cmd.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
 		os.Exit(1)

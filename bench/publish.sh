@@ -4,7 +4,7 @@
 # repository's root, and README.md in this directory describes the variables.
 set -euo pipefail
 
-all_sections=(hosts flows epoch checkpoint model readers loader parquet mount s3 store compute put)
+all_sections=(hosts flows epoch checkpoint model readers loader parquet mount s3 store scan compute put calls)
 sections=("${@:-${all_sections[@]}}")
 python=python/.venv/bin/python
 
@@ -36,10 +36,11 @@ check_section() {
 	case $section in
 	hosts | flows) need_root; need_program ip iproute2; need_program tc iproute2; need_fuse; need_conda rclone ;;
 	epoch | compute | put) need_conda valkey-server ;;
-	checkpoint | model | loader | parquet) ;;
+	checkpoint | model | loader | parquet | scan) ;;
 	readers) need_fuse ;;
 	mount) need_fuse; need_conda rclone s5cmd ;;
 	s3) need_conda minio ;;
+	calls) need_fuse; need_conda rclone s5cmd minio ;;
 	store) need_program memcached memcached; need_conda valkey-server ;;
 	*)
 		echo "bench: unknown section \"$section\"; choose from: ${all_sections[*]}" >&2
@@ -64,7 +65,7 @@ check_prerequisites() {
 build() {
 	local targets=(build bin/bench bench-report-env)
 	# The sections that read with Python need PyTorch and the wheel, which take minutes to install.
-	[[ ! ${sections[*]} =~ hosts|checkpoint|model|readers|loader|parquet|compute|put ]] || targets+=(python-env-bench)
+	[[ ! ${sections[*]} =~ hosts|checkpoint|model|readers|loader|parquet|compute|put|calls ]] || targets+=(python-env-bench)
 	make --no-print-directory "${targets[@]}"
 }
 
@@ -84,7 +85,7 @@ run_section() {
 	esac
 	case $section in
 	# In a mount namespace of its own, which only root can create, a killed run leaves no mounts behind.
-	mount | readers) [ "$(id -u)" -ne 0 ] || bench=(unshare --mount "${bench[@]}") ;;
+	mount | readers | calls) [ "$(id -u)" -ne 0 ] || bench=(unshare --mount "${bench[@]}") ;;
 	esac
 	timeout --foreground --signal INT "${BENCH_TIMEOUT:-15m}" "${bench[@]}" --json "$1" "${flags[@]}"
 }

@@ -9,6 +9,7 @@ import json
 import re
 import shutil
 import sys
+from operator import itemgetter
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -31,9 +32,12 @@ SECTIONS = {  # name: heading in docs/performance.md
     "mount": "The mount",
     "s3": "The S3 endpoint",
     "store": "The key-value store",
+    "scan": "Scans",
     "compute": "Computed values",
     "put": "Puts into a cache",
+    "calls": "Every call",
 }
+WORST_CALLS = 10  # the number of calls that are shown with their times
 KVD = "kvd"
 OPTIONAL = {"JuiceFS"}  # baselines that are measured only if they are installed
 TIME_UNITS = {"s", "ms", "µs"}
@@ -198,6 +202,34 @@ def render_compute(report: dict) -> str:
     return table(["Call", *headings], [[call, *cells.values()] for call, cells in rows.items()])
 
 
+def render_calls(report: dict) -> str:
+    """Return a table of the worst rows, and one with the ratios of all rows by scenario."""
+    ranking = sorted(
+        (
+            (median(speedups(ours, baseline)), task, ours, baseline)
+            for task, ours, (baseline,) in tasks_of(report)
+        ),
+        key=itemgetter(0),
+    )
+    worst = [
+        (task, quantity(ours), quantity(baseline), render_comparison(ours, baseline))
+        for _, task, ours, baseline in ranking[:WORST_CALLS]
+    ]
+    ratios: dict[str, dict[str, str]] = {}
+    for speedup, task, _, _ in ranking:
+        scenario, _, call = task.partition(": ")
+        text = number(speedup)
+        ratios.setdefault(call, {})[scenario] = f"**{text}**" if is_loss(speedup) else text
+    scenarios = sorted({scenario for cells in ratios.values() for scenario in cells})
+    rows = [[call, *(cells.get(s, "") for s in scenarios)] for call, cells in ratios.items()]
+    return (
+        f"{table(['Scenario: call and files', KVD, 'Alternative', 'Speed'], worst)}\n\n"
+        "<details><summary>kvd's speed relative to the alternative in all rows</summary>\n\n"
+        f"{table(['Call and files', *scenarios], rows)}\n\n"
+        "</details>"
+    )
+
+
 def against_unlimited_flows(report):
     """Return the results with limited flows, with kvd's without that limit as another baseline."""
     results = []
@@ -211,8 +243,8 @@ def against_unlimited_flows(report):
 
 
 def render_section(section, report):
-    render = {"readers": render_readers, "compute": render_compute}.get(section, render_tasks)
-    results = render(report)
+    renderers = {"readers": render_readers, "compute": render_compute, "calls": render_calls}
+    results = renderers.get(section, render_tasks)(report)
     machine = report["machine"]
     settings = "; ".join(f"{name}: {value}" for name, value in report["settings"].items())
     return (
@@ -226,7 +258,7 @@ def render_section(section, report):
 def render_losses(speeds):
     losses = {}
     for (section, task, baseline), speedup in speeds.items():
-        if is_loss(speedup):
+        if is_loss(speedup) and section != "calls":  # which lists its many losses itself
             key = SECTIONS[section], task
             losses.setdefault(key, []).append(f"{number(speedup)}{TIMES} {baseline}")
     rows = [(*key, ", ".join(texts)) for key, texts in losses.items()]

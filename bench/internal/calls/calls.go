@@ -13,7 +13,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/bench/internal/harness"
-	"github.com/kvd-io/kvd/bench/internal/store"
 )
 
 // A call is what a tool does with a set of files.
@@ -94,7 +93,7 @@ func (b *benchmark) table() []fileSet {
 type benchmark struct {
 	calls, sets           []string
 	many, shards, samples int
-	keys, rounds          int
+	rounds                int
 	size                  int64
 }
 
@@ -112,30 +111,20 @@ func Command() *cobra.Command {
 	}
 	cmd := &cobra.Command{Use: "calls", Short: "Which calls are slowest, beside the tools that kvd replaces?"}
 	flags := cmd.Flags()
-	harness.ChoicesVar(flags, &b.calls, "calls", append(calls, "scan"), "calls to time")
-	harness.ChoicesVar(flags, &b.sets, "files", append(sets, "keys"), "sets of files on which to time them")
+	harness.ChoicesVar(flags, &b.calls, "calls", calls, "calls to time")
+	harness.ChoicesVar(flags, &b.sets, "files", sets, "sets of files on which to time them")
 	harness.CountVar(flags, &b.many, "many", 50, "number of files in the sets many, series and directory")
 	harness.SizeVar(flags, &b.size, "size", 64*harness.MiB, "size of the file in the set large")
 	harness.CountVar(flags, &b.shards, "shards", 256, "number of files in the set checkpoint, without its marker")
 	harness.CountVar(flags, &b.samples, "samples", 2000, "number of files in the set dataset")
-	harness.CountVar(flags, &b.keys, "keys", 200_000, "number of keys that are scanned")
-	harness.CountVar(flags, &b.rounds, "rounds", 2, "number of measurements per system")
+	harness.CountVar(flags, &b.rounds, "rounds", 1, "number of measurements per system")
 
 	var all []harness.Scenario
 	for _, s := range scenarios {
 		run := func(ctx context.Context, r *harness.Run) error { return b.run(ctx, r, s) }
 		all = append(all, harness.Scenario{Name: s.name, Summary: s.summary, Run: run})
 	}
-	all = append(all, harness.Scenario{Name: "go-store", Summary: "a scan of a prefix, against etcd", Run: b.scan})
 	return harness.Command(cmd, all...)
-}
-
-func (b *benchmark) scan(ctx context.Context, r *harness.Run) error {
-	r.PrintWorstFirst()
-	if !slices.Contains(b.calls, "scan") || !slices.Contains(b.sets, "keys") {
-		return nil
-	}
-	return store.CompareScans(ctx, r, b.keys, b.rounds)
 }
 
 // A row is one call on one set of files.

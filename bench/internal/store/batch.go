@@ -21,8 +21,6 @@ const (
 	batchCallers   = 4
 	// For every deletedShare keys that are deleted as a prefix, one more is deleted in a batch.
 	deletedShare = 5
-
-	scanTask = "Scan a prefix"
 )
 
 // A bulkConn can write, delete and read many keys in one call.
@@ -36,7 +34,7 @@ type bulkConn interface {
 	scan(ctx context.Context, prefix string, visit func(key, value []byte) error) error
 }
 
-// A batchRound puts new keys, reads them, and deletes them again.
+// A batchRound puts new keys, and then scans or deletes them.
 type batchRound struct {
 	conn   bulkConn
 	prefix string
@@ -90,10 +88,8 @@ func (r *batchRound) sorted() []key {
 
 func (r *batchRound) steps(ctx context.Context) []batchStep {
 	all := slices.Concat(r.prefixed, r.listed)
-	sorted := r.sorted()
 	return []batchStep{
 		{"Put batches of 128 keys of 256 bytes, 4 callers", len(all), func() error { return r.put(ctx, all) }},
-		{scanTask, len(sorted), func() error { return r.scan(ctx, sorted) }},
 		{"Delete batches of 128 keys, 4 callers", len(r.listed), func() error { return r.deleteListed(ctx) }},
 		{"Delete a prefix", len(r.prefixed), func() error { return r.deletePrefix(ctx) }},
 	}
@@ -158,36 +154,6 @@ func startBulkSystems(ctx context.Context, r *harness.Run) (conns map[string]bul
 		conns[name] = conn
 	}
 	return conns, pids, nil
-}
-
-// CompareScans measures only the scan of the scenario "batch", whose deletes take etcd far longer.
-func CompareScans(ctx context.Context, r *harness.Run, keys, rounds int) error {
-	conns, pids, err := startBulkSystems(ctx, r)
-	if err != nil {
-		return err
-	}
-	scans := map[string]func() error{}
-	for _, name := range bulkSystems {
-		round := newBatchRound(conns[name], 1, keys)
-		if err := round.put(ctx, round.prefixed); err != nil {
-			return fmt.Errorf("%s: %w", name, err)
-		}
-		sorted := round.sorted()
-		scans[name] = func() error { return round.scan(ctx, sorted) }
-	}
-	rates, err := harness.Alternate(rounds, bulkSystems, func(name string) (float64, error) {
-		harness.Settle(ctx, pids)
-		start := time.Now()
-		err := scans[name]()
-		return float64(keys) / time.Since(start).Seconds(), err
-	})
-	if err != nil {
-		return err
-	}
-	for _, name := range bulkSystems {
-		r.Add(scanTask, name, "keys/s", rates[name]...)
-	}
-	return nil
 }
 
 // batch compares kvd's calls for many keys with etcd's transactions and ranges.

@@ -114,7 +114,7 @@ func Command() *cobra.Command {
 		harness.Scenario{Name: "disk", Summary: "batches of values that do not fit in memory", Run: b.disk},
 		harness.Scenario{Name: "restart", Summary: "the latency of puts while a node restarts", Run: b.restart},
 		b.scenario("put", "durable puts against etcd", puts),
-		harness.Scenario{Name: "batch", Summary: "batches, a scan and a prefix delete, against etcd", Run: b.batch},
+		harness.Scenario{Name: "batch", Summary: "batches and a prefix delete, against etcd", Run: b.batch},
 		b.scenario("ycsb", "mixes of gets and puts against etcd and Valkey", mixes),
 		waitScenario("wait", "from a put to its waiter's return, against etcd's watch", b.waitWith),
 		waitScenario("lock", "the longest wait for a contended lock, against etcd's mutex", b.lockWith),
