@@ -16,15 +16,19 @@ _MODULES = {
     "kvd._connection": "kvd._agent.connection",
     "kvd._formats": "kvd._datasets.formats.formats",
     "kvd._images": "kvd._datasets.images",
+    "kvd._locality": "kvd._datasets.locality",
     "kvd._offsets": "kvd._datasets.offsets",
     "kvd._outage": "kvd._client.outage",
     "kvd._parquet": "kvd._datasets.formats.parquet",
     "kvd._permutation": "kvd._datasets.permutation",
+    "kvd._ranges": "kvd._datasets.prefetch",
     "kvd._samples": "kvd._datasets.samples",
     "kvd._schema": "kvd._datasets.formats.schema",
     "kvd._sources": "kvd._datasets.sources",
     "kvd._tar": "kvd._datasets.formats.tar",
+    "kvd._unpack": "kvd._datasets.formats.unpack",
     "kvd._windows": "kvd._datasets.windows",
+    "kvd._zstd": "kvd._datasets.formats.zstd",
 }
 
 

@@ -3,6 +3,7 @@
 import gzip
 import json
 import os
+import pickle
 import shlex
 import shutil
 from itertools import islice
@@ -150,6 +151,20 @@ def test_unsupported_states(tmp_path):
         for version, state in (0, unversioned), (99, {"format": 99}), (None, {"format": None}):
             with pytest.raises(kvd.IncompatibleError, match=f"format {version}, but"):
                 stateful.load_state_dict(state)
+
+
+def test_pickles(tmp_path):
+    """A checkpoint may hold these objects, and none of it loads if one of their classes is missing.
+
+    Commit 73750470b wrote the fixture, which has each kind of client, dataset and loader.
+    """
+    install(INDEXES, tmp_path)
+    stored = pickle.loads(gzip.decompress((FIXTURES / "objects.pickle.gz").read_bytes()))
+    assert stored["client"].get("d.bin") == (tmp_path / "data/d.bin").read_bytes()
+    assert stored["fs"].size(f"kvd://{URL}/a.jsonl") == stored["info"].size
+    assert stored["images"].classes == ["cat"]
+    for name in "tar", "lines", "compressed", "parquet":
+        assert len(stored[name]) == len(ROWS), name
 
 
 def test_computed_values():
