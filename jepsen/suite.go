@@ -38,6 +38,19 @@ func (o *outcome) err() error {
 	return verdictError{o.r.Verdict}
 }
 
+// coverageRetries is how often a suite repeats a run that has exercised too little, each time for twice
+// as long. How much a run of a few seconds exercises depends on the machine's load.
+const coverageRetries = 2
+
+// lacksOnlyCoverage reports whether the run would have passed if it had exercised enough. Any other
+// failure, such as a violation or a crash, must not be hidden by a later run.
+func (o *outcome) lacksOnlyCoverage() bool {
+	if o.r.Verdict != check.Broken || len(o.r.Undecided) > 0 || o.h.End == nil {
+		return false
+	}
+	return slices.Equal(o.r.Problems, coverage(o.h)(o.r))
+}
+
 // expandList expands "all" or splits a comma-separated list.
 func expandList(s string, all []string) []string {
 	if s == "all" {
@@ -97,6 +110,11 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 			one.shards = defaultShards(one.workload, kinds)
 		}
 		o, err := once(&one)
+		for retries := 0; all > 1 && retries < coverageRetries && err == nil && o.lacksOnlyCoverage(); retries++ {
+			one.length *= 2
+			fmt.Fprintf(out, "repeating the %s workload for %v, because it exercised too little\n", one.workload, one.length)
+			o, err = once(&one)
+		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("%s over %s, seed %d: %w", one.workload, one.transport, one.seed, err))
 		}
@@ -186,5 +204,11 @@ func summaryTable(rows []*outcome) string {
 		})
 	}
 	t.AppendFooter(table.Row{"all", "", "", ops, unknowns, keys, faults, ""})
-	return t.Render() + "\n" + formatCounts("faults seen", kinds)
+	lines := []string{t.Render(), formatCounts("faults seen", kinds)}
+	for _, o := range rows {
+		for _, problem := range o.r.Problems {
+			lines = append(lines, fmt.Sprintf("%s, seed %d: %s", o.h.Header.Workload, o.h.Header.Seed, problem))
+		}
+	}
+	return strings.Join(lines, "\n")
 }
