@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server"
-	"github.com/kvd-io/kvd/server/internal/cache/evictable"
+	"github.com/kvd-io/kvd/server/internal/cache/evictable/evictabletest"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -81,7 +81,7 @@ func TestEpochsHitTheShareThatFits(t *testing.T) {
 	}
 }
 
-// A clientCache implements evictable.Cache. A batch takes about a millisecond, so that an epoch is
+// A clientCache implements evictabletest.Cache. A batch takes about a millisecond, so that an epoch is
 // far shorter than the interval between a node's periodic reports.
 type clientCache struct {
 	t      *testing.T
@@ -89,7 +89,7 @@ type clientCache struct {
 	value  []byte
 }
 
-func (c clientCache) Get(keys []evictable.Key) (missing []evictable.Key) {
+func (c clientCache) Get(keys []evictabletest.Key) (missing []evictabletest.Key) {
 	time.Sleep(time.Millisecond)
 	if len(keys) == 1 { // Get has its own way of reading.
 		_, err := c.client.Get(c.t.Context(), keys[0].Bytes())
@@ -113,7 +113,7 @@ func (c clientCache) Get(keys []evictable.Key) (missing []evictable.Key) {
 	return missing
 }
 
-func (c clientCache) Put(keys []evictable.Key) {
+func (c clientCache) Put(keys []evictabletest.Key) {
 	entries := make([]kvd.Entry, len(keys))
 	for i, key := range keys {
 		entries[i] = kvd.Entry{Key: key.Bytes(), Value: c.value[:key.Size]}
@@ -126,35 +126,35 @@ func (c clientCache) Put(keys []evictable.Key) {
 func TestWorkloadsOnACluster(t *testing.T) {
 	testutil.Slow(t)
 	const recordBytes = 128 // about what a key and its manifest add to a value
-	const quota = evictable.Room * (evictable.MeanSize + recordBytes)
+	const quota = evictabletest.Room * (evictabletest.MeanSize + recordBytes)
 	roomy := func(cfg *server.Config) {
 		cfg.ArenaBytes = 64 << 20
 		cfg.DiskCacheBytes = 64 << 20
 	}
-	run := func(t *testing.T, w evictable.Workload, client *core.Client, sizes []int64) {
+	run := func(t *testing.T, w evictabletest.Workload, client *core.Client, sizes []int64) {
 		start := time.Now()
-		w.Run(&evictable.Job{
+		w.Run(&evictabletest.Job{
 			T:     t,
 			Cache: clientCache{t: t, client: client, value: valueOf(0, int(slices.Max(sizes)))},
 			Rand:  rand.New(rand.NewPCG(uint64(testutil.Seed(t)), 0)),
-			Room:  evictable.Room,
+			Room:  evictabletest.Room,
 			Batch: 50,
 			Sizes: sizes,
 		})
 		t.Logf("took %v of virtual time", time.Since(start))
 	}
-	for _, w := range evictable.Workloads {
+	for _, w := range evictabletest.Workloads {
 		// The servers do not see these gets, and depend on the client's reports.
 		t.Run("READs/"+w.Name, func(t *testing.T) {
 			servertest.WithHosts(t, "tcp", func(t *testing.T, c *servertest.HostsFixture) {
 				_, err := c.Admin.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "a", StorageQuota: quota, Evict: true})
 				require.NoError(t, err)
-				run(t, w, c.Dial("a"), evictable.EqualSizes)
+				run(t, w, c.Dial("a"), evictabletest.EqualSizes)
 			}, roomy)
 		})
 		t.Run("gRPC and mixed sizes/"+w.Name, func(t *testing.T) {
 			servertest.Virtual(t, func(t *testing.T) {
-				run(t, w, startFullSize(t, quota, roomy).Client, evictable.MixedSizes)
+				run(t, w, startFullSize(t, quota, roomy).Client, evictabletest.MixedSizes)
 			})
 		})
 	}
@@ -167,9 +167,9 @@ func TestMissesOfREADsReachTheEvictor(t *testing.T) {
 		_, err := c.Admin.CreateNamespace(c.Ctx, admin.NamespaceSpec{Name: "a", StorageQuota: quota, Evict: true})
 		require.NoError(t, err)
 		cache := clientCache{t: t, client: c.Dial("a"), value: valueOf(0, size)}
-		var all []evictable.Key
+		var all []evictabletest.Key
 		for i := range keys {
-			all = append(all, evictable.Key{Index: i, Size: size})
+			all = append(all, evictabletest.Key{Index: i, Size: size})
 			cache.Put(all[i:])
 		}
 		time.Sleep(2 * time.Second)

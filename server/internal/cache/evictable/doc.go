@@ -5,6 +5,8 @@
 // with a receipt for each chunk: the owner's ID, and a nonce that the owner has chosen. A value of more than
 // layout.OwnerChunks chunks has an owner for each group of that many.
 //
+// A node can be an owner, a shard's leader and a namespace's evictor, and each node reports to the evictors (roles.go).
+//
 // # A put
 //
 //  1. The client passes the chunks to the best node that takes them. [Service.PutChunks] stores them and returns
@@ -12,7 +14,7 @@
 //     own (share.go).
 //  2. The client puts the manifest, with any condition, like a small value.
 //  3. If the namespace is now above its limit, [Service.NoteWrite] asks the namespace's evictor to
-//     remove other values (report.go, evictor.go, policy.go, duel.go). The put waits for the
+//     remove other values (report.go, evictor.go, package policy). The put waits for the
 //     eviction, but for at most maxEvictionWait. After that time the put is acknowledged even if
 //     the namespace is still above its limit.
 //  4. The leaders tell the owners to release the chunks of the replaced and removed values (release.go).

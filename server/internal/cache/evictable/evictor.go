@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cache/evictable/policy"
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -24,7 +25,7 @@ import (
 const minRecordLimit = 4 << 20
 
 // evictorShard returns the shard whose leader is a namespace's evictor.
-func (s *Service) evictorShard(ns *kvdv1.NamespaceInfo) uint32 {
+func (s *node) evictorShard(ns *kvdv1.NamespaceInfo) uint32 {
 	return 1 + ns.GetId()%s.cfg.Spec.GetShards()
 }
 
@@ -32,7 +33,7 @@ func (s *Service) evictorShard(ns *kvdv1.NamespaceInfo) uint32 {
 type evictor struct {
 	turn chan struct{} // a semaphore that guards the other fields
 
-	policy  *policy
+	policy  *policy.Policy
 	cursors []cursor // by shard; element 0 is unused
 	owners  *ownerTable
 	// reads have arrived, but wait for the round to tell the policy of the puts that preceded them. The policy would
@@ -49,7 +50,7 @@ func (e *evictor) takeReads() []*kvdv1.KeyRead {
 // A cursor holds the versions at which the next kvdv1.SampleRequest to a shard continues.
 type cursor struct{ writtenAfter, sampleFrom uint64 }
 
-func newEvictor(p *policy, shards uint32) *evictor {
+func newEvictor(p *policy.Policy, shards uint32) *evictor {
 	return &evictor{
 		turn:    make(chan struct{}, 1),
 		policy:  p,
@@ -59,7 +60,7 @@ func newEvictor(p *policy, shards uint32) *evictor {
 }
 
 // Report implements kvdv1.EvictableServer.
-func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.EvictorResponse, error) {
+func (s *evictorService) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.EvictorResponse, error) {
 	ns, err := s.lookUp(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -67,7 +68,7 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 	if _, err := s.leading(s.evictorShard(ns)); err != nil {
 		return nil, err
 	}
-	e := s.stateOf(ns).evictor
+	e := s.namespaces.get(ns)
 	select {
 	case e.turn <- struct{}{}:
 		defer func() { <-e.turn }()
@@ -84,8 +85,8 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 			return nil, err
 		}
 	}
-	e.policy.noteReads(e.takeReads())
-	if keys := e.policy.takeRequestedAgain(); keys > 0 {
+	e.policy.NoteReads(e.takeReads())
+	if keys := e.policy.TakeRequestedAgain(); keys > 0 {
 		s.cfg.Traffic.AddEvictedMisses(ns, keys)
 	}
 	return &kvdv1.EvictorResponse{
@@ -95,13 +96,13 @@ func (s *Service) Report(ctx context.Context, req *kvdv1.EvictorReport) (*kvdv1.
 }
 
 // runRound evicts some of a namespace's excess, and reports whether another round may have more to do.
-func (s *Service) runRound(
+func (s *evictorService) runRound(
 	ctx context.Context, e *evictor, ns *kvdv1.NamespaceInfo, req *kvdv1.EvictorReport,
 ) (bool, error) {
-	var total usage
+	var total policy.Usage
 	var recordBytes int64
-	var written []record
-	samples := make([][]record, len(e.cursors))
+	var written []policy.Record
+	samples := make([][]policy.Record, len(e.cursors))
 	responses := s.sampleShards(ctx, req.GetNamespaceId(), e.cursors)
 	for shard, resp := range responses {
 		if resp == nil {
@@ -109,8 +110,8 @@ func (s *Service) runRound(
 		}
 		e.owners.setUsage(uint32(shard), resp)
 		e.reads = append(e.reads, resp.GetReads()...)
-		total.keys += resp.GetKeys()
-		total.bytes += resp.GetChargedBytes()
+		total.Keys += resp.GetKeys()
+		total.Bytes += resp.GetChargedBytes()
 		recordBytes += resp.GetRecordBytes()
 		samples[shard] = s.withTags(resp.GetSample())
 		for _, r := range s.withTags(resp.GetWritten()) {
@@ -119,35 +120,35 @@ func (s *Service) runRound(
 		}
 	}
 	sortWrites(written, req)
-	storageLimit := s.storageLimit(ns, total.bytes, recordBytes)
-	excess := total.bytes - storageLimit
+	storageLimit := s.storageLimit(ns, total.Bytes, recordBytes)
+	excess := total.Bytes - storageLimit
 	room := s.roomOf(e.owners).leaving(req.GetRefusedBytes())
-	total.limit = min(storageLimit, room.limit)
+	total.Limit = min(storageLimit, room.limit)
 	// If only the caches are full, it does not help to evict a value that takes no room in them.
-	total.spared = func(r record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
-	e.policy.beginRound(total, written, e.takeReads())
+	total.Spared = func(r policy.Record) bool { return excess <= 0 && !namesAny(r.EvictableRecord, room.counted) }
+	e.policy.BeginRound(total, written, e.takeReads())
 
 	if excess > 0 {
-		freed, err := s.removeAbsent(ctx, ns.GetId(), responses, room.absent, excess+storageLimit/headroomShare)
+		freed, err := s.removeAbsent(ctx, ns.GetId(), responses, room.absent, excess+storageLimit/policy.HeadroomShare)
 		if freed > 0 || err != nil {
 			return true, err
 		}
 	}
-	victims := e.policy.choose(slices.Concat(samples...))
-	if total.bytes <= total.limit {
+	victims := e.policy.Choose(slices.Concat(samples...))
+	if total.Bytes <= total.Limit {
 		return false, nil
 	}
 	for shard, sample := range samples {
-		e.cursors[shard].sampleFrom = e.policy.nextSample(sample)
+		e.cursors[shard].sampleFrom = e.policy.NextSample(sample)
 	}
-	again := len(victims) > 0 || e.policy.isSearching()
+	again := len(victims) > 0 || e.policy.IsSearching()
 	return again, s.removeFromShards(ctx, req.GetNamespaceId(), victims)
 }
 
 // storageLimit returns the bytes that a namespace may hold however large the caches are, given its size and the
 // part of that size that is records. The limit is the quota, unless the records would then take too much of the
 // servers' disks. Like garbage, they may take only as much as is left, so that durable namespaces always have some.
-func (s *Service) storageLimit(ns *kvdv1.NamespaceInfo, bytes, recordBytes int64) int64 {
+func (s *evictorService) storageLimit(ns *kvdv1.NamespaceInfo, bytes, recordBytes int64) int64 {
 	quota := limitOf(ns, unlimited)
 	if recordBytes == 0 {
 		return quota
@@ -162,27 +163,27 @@ func (s *Service) storageLimit(ns *kvdv1.NamespaceInfo, bytes, recordBytes int64
 
 // sortWrites orders the records of different shards by time. Clocks differ, so a put that waits for the report
 // comes last in any case. Any other may have been acknowledged an interval ago.
-func sortWrites(written []record, report *kvdv1.EvictorReport) {
-	timeOf := func(r record) int64 {
-		if report.GetOverLimit() && r.tag == layout.KeyTag(report.GetLastWrite()) {
+func sortWrites(written []policy.Record, report *kvdv1.EvictorReport) {
+	timeOf := func(r policy.Record) int64 {
+		if report.GetOverLimit() && r.Tag == layout.KeyTag(report.GetLastWrite()) {
 			return math.MaxInt64
 		}
 		return r.GetWrittenUnixMs()
 	}
-	slices.SortStableFunc(written, func(a, b record) int { return cmp.Compare(timeOf(a), timeOf(b)) })
+	slices.SortStableFunc(written, func(a, b policy.Record) int { return cmp.Compare(timeOf(a), timeOf(b)) })
 }
 
-func (s *Service) withTags(records []*kvdv1.EvictableRecord) []record {
-	tagged := make([]record, len(records))
+func (s *evictorService) withTags(records []*kvdv1.EvictableRecord) []policy.Record {
+	tagged := make([]policy.Record, len(records))
 	for i, r := range records {
-		tagged[i] = record{r, s.tagOf(r.GetKey())}
+		tagged[i] = policy.Record{EvictableRecord: r, Tag: s.tagOf(r.GetKey())}
 	}
 	return tagged
 }
 
 // sampleShards returns the responses by shard. One that does not answer counts as empty, so that an outage evicts
 // nothing from the others.
-func (s *Service) sampleShards(ctx context.Context, namespace uint32, cursors []cursor) []*kvdv1.SampleResponse {
+func (s *evictorService) sampleShards(ctx context.Context, namespace uint32, cursors []cursor) []*kvdv1.SampleResponse {
 	responses := make([]*kvdv1.SampleResponse, len(cursors))
 	var calls sync.WaitGroup
 	for shard := uint32(1); int(shard) < len(cursors); shard++ {
@@ -194,24 +195,24 @@ func (s *Service) sampleShards(ctx context.Context, namespace uint32, cursors []
 		}
 		calls.Go(func() {
 			responses[shard], _ = router.Call(ctx, s.cfg.Router, routeTo(shard),
-				kvdv1.Evictable_Sample_FullMethodName, req, s.Sample)
+				kvdv1.Evictable_Sample_FullMethodName, req, s.local.Sample)
 		})
 	}
 	calls.Wait()
 	return responses
 }
 
-func (s *Service) removeFromShards(ctx context.Context, namespace uint32, victims []record) error {
+func (s *evictorService) removeFromShards(ctx context.Context, namespace uint32, victims []policy.Record) error {
 	byShard := map[uint32][]*kvdv1.EvictableRecord{}
 	for _, r := range victims {
-		byShard[r.tag.Shard()] = append(byShard[r.tag.Shard()], r.EvictableRecord)
+		byShard[r.Tag.Shard()] = append(byShard[r.Tag.Shard()], r.EvictableRecord)
 	}
 	var calls errgroup.Group
 	for shard, records := range byShard {
 		for batch := range slices.Chunk(records, sampleSize) {
 			req := &kvdv1.RemoveRecordsRequest{NamespaceId: namespace, Shard: shard, Records: batch}
 			calls.Go(func() error {
-				_, err := router.Call(ctx, s.cfg.Router, routeTo(shard), kvdv1.Evictable_Remove_FullMethodName, req, s.Remove)
+				_, err := router.Call(ctx, s.cfg.Router, routeTo(shard), kvdv1.Evictable_Remove_FullMethodName, req, s.local.Remove)
 				return err
 			})
 		}

@@ -32,7 +32,7 @@ const (
 )
 
 // ReportMissing implements kvdv1.EvictableServer.
-func (s *Service) ReportMissing(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.ChunkSelection, error) {
+func (s *leaderService) ReportMissing(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.ChunkSelection, error) {
 	ns, err := s.authorize(ctx, meta.RightRead, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -114,7 +114,7 @@ func readManifest(r *replica.Replica, namespace uint32, key []byte) (m layout.Ma
 }
 
 // askOwners marks the chunks that are lost. It asks all of their owners at once.
-func (s *Service) askOwners(ctx context.Context, namespace uint32, chunks []*missingChunk) {
+func (s *leaderService) askOwners(ctx context.Context, namespace uint32, chunks []*missingChunk) {
 	byOwner := map[uint64][]*missingChunk{}
 	for _, c := range chunks {
 		byOwner[c.Owner] = append(byOwner[c.Owner], c)
@@ -127,14 +127,14 @@ func (s *Service) askOwners(ctx context.Context, namespace uint32, chunks []*mis
 }
 
 // askOwner marks the lost ones among some chunks of one owner.
-func (s *Service) askOwner(ctx context.Context, namespace uint32, owner uint64, chunks []*missingChunk) {
+func (s *leaderService) askOwner(ctx context.Context, namespace uint32, owner uint64, chunks []*missingChunk) {
 	ctx, cancel := context.WithTimeout(ctx, maxBusyTime)
 	defer cancel()
 	req := newChunkSet(namespace)
 	for _, c := range chunks {
 		req.Chunks = append(req.Chunks, encodeChunk(c.EvictableChunk))
 	}
-	resp, err := callOwner(ctx, s, owner, kvdv1.Evictable_FindStored_FullMethodName, req, s.FindStored)
+	resp, err := callOwner(ctx, s, owner, kvdv1.Evictable_FindStored_FullMethodName, req, s.local.FindStored)
 	if ctx.Err() != nil || rpcerr.ReasonOf(err) == kvdv1.ErrorDetail_REASON_EXHAUSTED {
 		return // The owner is busy, or the reader has given up.
 	}
@@ -147,7 +147,7 @@ func (s *Service) askOwner(ctx context.Context, namespace uint32, owner uint64, 
 
 // callOwner is like router.Call for a request to one node. It fails once that node is silent.
 func callOwner[Resp any](
-	ctx context.Context, s *Service, owner uint64,
+	ctx context.Context, s *leaderService, owner uint64,
 	method string, req *kvdv1.ChunkSet, handler func(context.Context, *kvdv1.ChunkSet) (*Resp, error),
 ) (*Resp, error) {
 	if owner == s.cfg.NodeID {
@@ -172,7 +172,7 @@ func callOwner[Resp any](
 
 // isSilent pings an owner, and reports whether the owner has given no sign of life for too long. A ping stays
 // outstanding until it is answered, so only the first request to a silent owner has to wait.
-func (s *Service) isSilent(owner uint64) bool {
+func (s *leaderService) isSilent(owner uint64) bool {
 	limit := maxSilence
 	if s.lacksHeartbeats(owner) {
 		limit = confirmSilence
@@ -181,7 +181,7 @@ func (s *Service) isSilent(owner uint64) bool {
 }
 
 // FindStored implements kvdv1.EvictableServer.
-func (s *Service) FindStored(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.ChunkSelection, error) {
+func (s *ownerService) FindStored(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.ChunkSelection, error) {
 	ns, err := s.lookUp(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err

@@ -27,7 +27,7 @@ const heartbeatInterval = time.Second
 func isMember(node *kvdv1.NodeRecord) bool { return node != nil && node.GetState() != meta.Removed }
 
 // isAbsent reports whether a node is no member, has no connection to this server, or lacks heartbeats.
-func (s *Service) isAbsent(id uint64) bool {
+func (s *evictorService) isAbsent(id uint64) bool {
 	if id == s.cfg.NodeID {
 		return false
 	}
@@ -35,7 +35,7 @@ func (s *Service) isAbsent(id uint64) bool {
 }
 
 // lacksHeartbeats reports whether a node's next heartbeat to this server is overdue by maxSilence.
-func (s *Service) lacksHeartbeats(id uint64) bool {
+func (s *node) lacksHeartbeats(id uint64) bool {
 	silence, seen := s.cfg.Members.SinceLastSeen(id)
 	return seen && silence >= heartbeatInterval+maxSilence
 }
@@ -149,7 +149,7 @@ func (t *ownerTable) room(nodes []*kvdv1.NodeRecord, isAbsent func(node uint64) 
 	return r
 }
 
-func (s *Service) roomOf(owners *ownerTable) room {
+func (s *evictorService) roomOf(owners *ownerTable) room {
 	nodes, _ := s.cfg.Members.Nodes()
 	return owners.room(nodes, s.isAbsent)
 }
@@ -162,7 +162,7 @@ func namesAny(r *kvdv1.EvictableRecord, owners []uint64) bool {
 
 // removeAbsent removes values of the absent owners until it has freed the wanted bytes, but at most one page from
 // each shard. It returns the bytes that it has freed. It leaves out the shards that have not answered with a sample.
-func (s *Service) removeAbsent(
+func (s *evictorService) removeAbsent(
 	ctx context.Context, namespace uint32, samples []*kvdv1.SampleResponse, absent []uint64, wanted int64,
 ) (freed int64, err error) {
 	var victims []*kvdv1.EvictableRecord
@@ -173,7 +173,7 @@ func (s *Service) removeAbsent(
 		}
 		req := &kvdv1.ListOwnedRequest{NamespaceId: namespace, Shard: uint32(shard), Owners: absent}
 		resp, err := router.Call(ctx, s.cfg.Router, routeTo(req.GetShard()),
-			kvdv1.Evictable_ListOwned_FullMethodName, req, s.ListOwned)
+			kvdv1.Evictable_ListOwned_FullMethodName, req, s.local.ListOwned)
 		if err != nil {
 			return 0, err
 		}

@@ -21,7 +21,7 @@ import (
 )
 
 // PutChunks implements kvdv1.EvictableServer.
-func (s *Service) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*kvdv1.PutChunksResponse, error) {
+func (s *ownerService) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*kvdv1.PutChunksResponse, error) {
 	size, err := checkChunks(req)
 	if err != nil {
 		return nil, err
@@ -50,7 +50,7 @@ func (s *Service) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*
 	for i, c := range req.GetChunks() {
 		data := rest[:c.GetSize()]
 		rest = rest[len(data):]
-		if err := s.checkFits(ns, c.GetMinValueSize()); err != nil {
+		if err := s.reports.checkFits(ns, c.GetMinValueSize()); err != nil {
 			resp.Refusal = rpcerr.Item(err).GetMessage()
 			continue
 		}
@@ -65,10 +65,7 @@ func (s *Service) PutChunks(ctx context.Context, req *kvdv1.PutChunksRequest) (*
 	// The threshold is above the mean that the namespace's limit allows, so some node is below it.
 	capacity, room := s.cfg.Tiers.Space(ns)
 	resp.NearlyFull = len(resp.NoRoom) > 0 || room <= capacity/32
-	if req.GetWrittenBytes() > 0 {
-		s.stateOf(ns).reporter.noteHostWrite()
-	}
-	resp.WithinShare = s.stateOf(ns).hostWrites.add(req.GetWrittenBytes())
+	resp.WithinShare = s.reports.noteHostWrites(ns, req.GetWrittenBytes())
 	return resp, nil
 }
 
@@ -96,7 +93,7 @@ func checkChunks(req *kvdv1.PutChunksRequest) (total int, err error) {
 }
 
 // putChunk stores one chunk, and returns the nonce of its receipt, or zero if this node cannot keep it.
-func (s *Service) putChunk(
+func (s *ownerService) putChunk(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, put *kvdv1.PutChunksRequest_Chunk, data []byte,
 ) (uint64, error) {
 	trace := logutil.StartTrace("check")
@@ -123,7 +120,7 @@ func (s *Service) putChunk(
 		Size:    len(data),
 		Receipt: layout.Receipt{Owner: s.cfg.NodeID, Nonce: newNonce()},
 	}
-	if s.stateOf(ns).uncommitted.full() {
+	if s.namespaces.get(ns).uncommitted.full() {
 		return 0, rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, interval/4,
 			"put chunks: node %d has too many uncommitted ones in namespace %s; retry later", s.cfg.NodeID, ns.GetName())
 	}
@@ -137,10 +134,10 @@ func (s *Service) putChunk(
 }
 
 // store stores a chunk if this node can keep it along with the rest of its value, and reports whether it has.
-func (s *Service) store(
+func (s *ownerService) store(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, c layout.EvictableChunk, valueSize int64, data []byte,
 ) (stored bool, err error) {
-	state := s.stateOf(ns)
+	state := s.namespaces.get(ns)
 	if valueSize > layout.OwnerChunks*layout.ChunkSize {
 		valueSize = 0 // The rest of the value may go to other nodes.
 	}
@@ -165,10 +162,9 @@ func (s *Service) store(
 
 // makeRoom tells the evictor of a value that this node has refused. The namespace may be within its limit although
 // no node has room for a large value, and nothing else would then be evicted.
-func (s *Service) makeRoom(ns *kvdv1.NamespaceInfo, size int64) {
+func (s *ownerService) makeRoom(ns *kvdv1.NamespaceInfo, size int64) {
 	if capacity, _ := s.cfg.Tiers.Space(ns); size <= capacity {
-		s.stateOf(ns).reporter.noteRefusal(size)
-		s.requestReport(ns)
+		s.reports.noteRefusal(ns, size)
 	}
 }
 
@@ -180,7 +176,7 @@ func newNonce() uint64 {
 }
 
 // valueID returns the ID of a value that the caller is writing.
-func (s *Service) valueID(
+func (s *ownerService) valueID(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, v *kvdv1.UncommittedValue,
 ) (id layout.ValueID, err error) {
 	if len(v.GetKey()) == 0 || len(v.GetKey()) > layout.MaxKeySize || len(v.GetWriteId()) != len(id) {
@@ -191,7 +187,9 @@ func (s *Service) valueID(
 }
 
 // RenewChunks implements kvdv1.EvictableServer.
-func (s *Service) RenewChunks(ctx context.Context, req *kvdv1.RenewChunksRequest) (*kvdv1.RenewChunksResponse, error) {
+func (s *ownerService) RenewChunks(
+	ctx context.Context, req *kvdv1.RenewChunksRequest,
+) (*kvdv1.RenewChunksResponse, error) {
 	ns, err := s.authorize(ctx, meta.RightWrite, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -205,8 +203,8 @@ func (s *Service) RenewChunks(ctx context.Context, req *kvdv1.RenewChunksRequest
 		if err != nil {
 			return nil, err
 		}
-		s.stateOf(ns).uncommitted.setDeadline(id, deadline)
-		s.stateOf(ns).reconciler.noteRenewal(id, deadline)
+		s.namespaces.get(ns).uncommitted.setDeadline(id, deadline)
+		s.namespaces.get(ns).reconciler.noteRenewal(id, deadline)
 	}
 	return &kvdv1.RenewChunksResponse{}, nil
 }

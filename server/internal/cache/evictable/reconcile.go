@@ -106,8 +106,8 @@ func (r *reconciler) end(period time.Duration) {
 	r.next = time.Now().Add(period)
 }
 
-func (s *Service) reconcileIfDue(_ context.Context, ns *kvdv1.NamespaceInfo) {
-	r := s.stateOf(ns).reconciler
+func (s *ownerService) reconcileIfDue(_ context.Context, ns *kvdv1.NamespaceInfo) {
+	r := s.namespaces.get(ns).reconciler
 	current := presence{
 		joinedUnixMs: s.cfg.Members.Node(s.cfg.NodeID).GetJoinedUnixMs(),
 		driveLoads:   s.cfg.Tiers.DriveLoads(),
@@ -122,12 +122,12 @@ func (s *Service) reconcileIfDue(_ context.Context, ns *kvdv1.NamespaceInfo) {
 }
 
 // reconcile removes this node's chunks of a namespace that no record names and no put is about to commit.
-func (s *Service) reconcile(ctx context.Context, ns *kvdv1.NamespaceInfo) {
+func (s *ownerService) reconcile(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	count := s.cfg.Tiers.CountChunks(ns)
 	if count == 0 {
 		return
 	}
-	state := s.stateOf(ns)
+	state := s.namespaces.get(ns)
 	marks := newBloomFilter(count)
 	// A put adds its chunk to the uncommitted ones before it looks for marks, so one of the two sees the other.
 	state.reconciler.marks.Store(marks)
@@ -148,20 +148,20 @@ func (s *Service) reconcile(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 
 // markIfReconciling protects an uncommitted chunk, which must not be in the tiers yet, from a reconciliation that
 // is in progress.
-func (s *Service) markIfReconciling(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) {
-	if marks := s.stateOf(ns).reconciler.marks.Load(); marks != nil {
+func (s *ownerService) markIfReconciling(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) {
+	if marks := s.namespaces.get(ns).reconciler.marks.Load(); marks != nil {
 		marks.add(s.cfg.Tiers.Fingerprint(ns, c))
 	}
 }
 
 // markNamed marks the chunks that the records of a shard name on this node. It waits for a shard that is unavailable,
 // and returns false only if the node stops or the namespace is dropped first.
-func (s *Service) markNamed(ctx context.Context, ns *kvdv1.NamespaceInfo, shard uint32, marks *bloomFilter) bool {
+func (s *ownerService) markNamed(ctx context.Context, ns *kvdv1.NamespaceInfo, shard uint32, marks *bloomFilter) bool {
 	var after []byte
 	for ctx.Err() == nil && !s.cfg.Namespaces.Dropped(ns.GetId()) {
 		req := &kvdv1.ListChunksRequest{NamespaceId: ns.GetId(), Shard: shard, Owner: s.cfg.NodeID, After: after}
 		page, err := router.Call(ctx, s.cfg.Router, router.Route{Shard: shard},
-			kvdv1.Evictable_ListChunks_FullMethodName, req, s.ListChunks)
+			kvdv1.Evictable_ListChunks_FullMethodName, req, s.local.ListChunks)
 		if err != nil {
 			if syncutil.Sleep(ctx, interval) {
 				s.cfg.Logger.Info("failed to list the chunks that records name; will retry",
@@ -181,7 +181,9 @@ func (s *Service) markNamed(ctx context.Context, ns *kvdv1.NamespaceInfo, shard 
 }
 
 // ListChunks implements kvdv1.EvictableServer.
-func (s *Service) ListChunks(ctx context.Context, req *kvdv1.ListChunksRequest) (*kvdv1.ListChunksResponse, error) {
+func (s *leaderService) ListChunks(
+	ctx context.Context, req *kvdv1.ListChunksRequest,
+) (*kvdv1.ListChunksResponse, error) {
 	ns, err := s.lookUp(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err

@@ -99,7 +99,7 @@ func (b *backlogs) next(to recipient) []layout.EvictableChunk {
 }
 
 // runReleases releases the values that become obsolete in the shards that this node leads, until ctx is done.
-func (s *Service) runReleases(ctx context.Context) {
+func (s *leaderService) runReleases(ctx context.Context) {
 	queues := map[uint32]*obsoleteQueue{}
 	unsent := &backlogs{chunks: map[recipient][]layout.EvictableChunk{}}
 	var senders sync.WaitGroup
@@ -122,7 +122,7 @@ func (s *Service) runReleases(ctx context.Context) {
 	}
 }
 
-func (s *Service) collectObsolete(queues map[uint32]*obsoleteQueue) {
+func (s *leaderService) collectObsolete(queues map[uint32]*obsoleteQueue) {
 	for _, r := range s.cfg.Replicas.All() {
 		for _, v := range r.TakeObsolete() {
 			if queues[v.Namespace] == nil {
@@ -135,21 +135,21 @@ func (s *Service) collectObsolete(queues map[uint32]*obsoleteQueue) {
 
 // dueChunks takes the chunks to release from a namespace's queue. It leaves out those whose owners are no members,
 // because a node reconciles when it returns.
-func (s *Service) dueChunks(namespace uint32, q *obsoleteQueue) []layout.EvictableChunk {
+func (s *leaderService) dueChunks(namespace uint32, q *obsoleteQueue) []layout.EvictableChunk {
 	ns := s.cfg.Namespaces.ByID(namespace)
 	if ns == nil {
 		return nil
 	}
-	due := q.popDue(s.limit(ns) / obsoleteShare)
+	due := q.popDue(s.reports.limit(ns) / obsoleteShare)
 	return slices.DeleteFunc(due, func(c layout.EvictableChunk) bool { return !isMember(s.cfg.Members.Node(c.Owner)) })
 }
 
 // sendReleases empties a recipient's backlog. It waits for an owner that is down, which may return with its drives.
-func (s *Service) sendReleases(ctx context.Context, unsent *backlogs, to recipient) {
+func (s *leaderService) sendReleases(ctx context.Context, unsent *backlogs, to recipient) {
 	for batch := unsent.next(to); batch != nil; batch = unsent.next(to) {
 		req := newChunkSet(to.namespace, batch...)
 		for ctx.Err() == nil && isMember(s.cfg.Members.Node(to.owner)) && !s.cfg.Namespaces.Dropped(to.namespace) {
-			if _, err := callOwner(ctx, s, to.owner, kvdv1.Evictable_Release_FullMethodName, req, s.Release); err == nil {
+			if _, err := callOwner(ctx, s, to.owner, kvdv1.Evictable_Release_FullMethodName, req, s.local.Release); err == nil {
 				break
 			}
 			syncutil.Sleep(ctx, interval)
@@ -158,7 +158,7 @@ func (s *Service) sendReleases(ctx context.Context, unsent *backlogs, to recipie
 }
 
 // Release implements kvdv1.EvictableServer.
-func (s *Service) Release(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.ReleaseChunksResponse, error) {
+func (s *ownerService) Release(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.ReleaseChunksResponse, error) {
 	ns, err := s.lookUp(ctx, req.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -169,7 +169,7 @@ func (s *Service) Release(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.Rele
 	return &kvdv1.ReleaseChunksResponse{}, nil
 }
 
-func (s *Service) drop(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) {
+func (s *ownerService) drop(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) {
 	s.cfg.Tiers.DropChunk(ns, c)
-	s.stateOf(ns).uncommitted.remove(c)
+	s.namespaces.get(ns).uncommitted.remove(c)
 }

@@ -136,14 +136,16 @@ func limitOf(ns *kvdv1.NamespaceInfo, capacityLimit int64) int64 {
 }
 
 // limit returns this node's view of a namespace's limit.
-func (s *Service) limit(ns *kvdv1.NamespaceInfo) int64 {
-	return limitOf(ns, s.stateOf(ns).reporter.capacityLimit.Load())
+func (s *reportService) limit(ns *kvdv1.NamespaceInfo) int64 {
+	return limitOf(ns, s.namespaces.get(ns).reporter.capacityLimit.Load())
 }
 
-func (s *Service) overLimit(ns *kvdv1.NamespaceInfo) bool { return s.cfg.Usage.Used(ns) > s.limit(ns) }
+func (s *reportService) overLimit(ns *kvdv1.NamespaceInfo) bool {
+	return s.cfg.Usage.Used(ns) > s.limit(ns)
+}
 
 // checkFits returns a status error if a value would not fit even in an empty namespace.
-func (s *Service) checkFits(ns *kvdv1.NamespaceInfo, size int64) error {
+func (s *reportService) checkFits(ns *kvdv1.NamespaceInfo, size int64) error {
 	limit := s.limit(ns)
 	if size <= limit {
 		return nil
@@ -158,7 +160,7 @@ func (s *Service) checkFits(ns *kvdv1.NamespaceInfo, size int64) error {
 }
 
 // CheckPut implements kv.Evictor. It delays puts while the evictor is far behind or cannot be reached.
-func (s *Service) CheckPut(ns *kvdv1.NamespaceInfo, size int64) error {
+func (s *reportService) CheckPut(ns *kvdv1.NamespaceInfo, size int64) error {
 	if err := s.checkFits(ns, size); err != nil {
 		return err
 	}
@@ -170,22 +172,22 @@ func (s *Service) CheckPut(ns *kvdv1.NamespaceInfo, size int64) error {
 }
 
 // NoteRead implements kv.Evictor.
-func (s *Service) NoteRead(ns *kvdv1.NamespaceInfo, key []byte, found bool, appliedIndex uint64) {
+func (s *reportService) NoteRead(ns *kvdv1.NamespaceInfo, key []byte, found bool, appliedIndex uint64) {
 	s.NoteReads(ns, []*kvdv1.KeyRead{{Tag: uint64(s.tagOf(key)), Found: found, AppliedIndex: appliedIndex}})
 }
 
 // NoteReads implements clientsession.Evictor.
-func (s *Service) NoteReads(ns *kvdv1.NamespaceInfo, reads []*kvdv1.KeyRead) {
-	if halfFull := s.stateOf(ns).reporter.noteReads(reads); halfFull {
+func (s *reportService) NoteReads(ns *kvdv1.NamespaceInfo, reads []*kvdv1.KeyRead) {
+	if halfFull := s.namespaces.get(ns).reporter.noteReads(reads); halfFull {
 		s.requestReport(ns)
 	}
 }
 
 // NoteWrite implements kv.Evictor.
-func (s *Service) NoteWrite(ns *kvdv1.NamespaceInfo, key []byte, acknowledge func()) {
+func (s *reportService) NoteWrite(ns *kvdv1.NamespaceInfo, key []byte, acknowledge func()) {
 	s.changed.Notify()
 	overLimit := s.overLimit(ns)
-	s.stateOf(ns).reporter.noteWrite(s.tagOf(key), overLimit)
+	s.namespaces.get(ns).reporter.noteWrite(s.tagOf(key), overLimit)
 	if !overLimit {
 		acknowledge()
 		return
@@ -201,20 +203,39 @@ func (s *Service) NoteWrite(ns *kvdv1.NamespaceInfo, key []byte, acknowledge fun
 	})
 }
 
-func (s *Service) reportIfDue(_ context.Context, ns *kvdv1.NamespaceInfo) {
-	if s.stateOf(ns).reporter.due() || s.seesExcess(ns) {
+// noteHostWrites counts bytes that a client on this host has put, and reports whether the host is within its share.
+func (s *reportService) noteHostWrites(ns *kvdv1.NamespaceInfo, bytes uint64) (withinShare bool) {
+	state := s.namespaces.get(ns)
+	if bytes > 0 {
+		state.reporter.noteHostWrite()
+	}
+	return state.hostWrites.add(bytes)
+}
+
+// noteRefusal reports at once that this node has had no room for a value.
+func (s *reportService) noteRefusal(ns *kvdv1.NamespaceInfo, size int64) {
+	s.namespaces.get(ns).reporter.noteRefusal(size)
+	s.requestReport(ns)
+}
+
+func (s *reportService) takeReads(ns *kvdv1.NamespaceInfo) []*kvdv1.KeyRead {
+	return s.namespaces.get(ns).reporter.takeReads()
+}
+
+func (s *reportService) reportIfDue(_ context.Context, ns *kvdv1.NamespaceInfo) {
+	if s.namespaces.get(ns).reporter.due() || s.seesExcess(ns) {
 		s.requestReport(ns)
 	}
 }
 
 // seesExcess is like overLimit, but false on a node without replicas, whose view only repeats that of the others.
-func (s *Service) seesExcess(ns *kvdv1.NamespaceInfo) bool {
+func (s *reportService) seesExcess(ns *kvdv1.NamespaceInfo) bool {
 	return len(s.cfg.Replicas.All()) > 0 && s.overLimit(ns)
 }
 
 // requestReport returns a channel that is closed when a new report has ended. Concurrent callers share that.
-func (s *Service) requestReport(ns *kvdv1.NamespaceInfo) <-chan struct{} {
-	r := s.stateOf(ns).reporter
+func (s *reportService) requestReport(ns *kvdv1.NamespaceInfo) <-chan struct{} {
+	r := s.namespaces.get(ns).reporter
 	ended, start := r.request()
 	if start {
 		s.cfg.Life.Go(func(ctx context.Context) {
@@ -227,20 +248,20 @@ func (s *Service) requestReport(ns *kvdv1.NamespaceInfo) <-chan struct{} {
 	return ended
 }
 
-func (s *Service) sendReport(ctx context.Context, ns *kvdv1.NamespaceInfo, report *kvdv1.EvictorReport) {
+func (s *reportService) sendReport(ctx context.Context, ns *kvdv1.NamespaceInfo, report *kvdv1.EvictorReport) {
 	report.NamespaceId = ns.GetId()
 	report.NodeId = s.cfg.NodeID
-	report.HostWrittenBytes = s.stateOf(ns).hostWrites.recent()
+	report.HostWrittenBytes = s.namespaces.get(ns).hostWrites.recent()
 	report.CapacityBytes, _ = s.cfg.Tiers.Space(ns)
 	if report.GetLastWrite() == 0 {
 		report.OverLimit = s.seesExcess(ns)
 	}
 	// One attempt must outlast the evictor's own requests to a shard that is down.
 	route := router.Route{Shard: s.evictorShard(ns), Timeout: 5 * callTimeout}
-	resp, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Evictable_Report_FullMethodName, report, s.Report)
-	s.stateOf(ns).hostWrites.setShare(resp.GetWriteShareBytes()) // zero after an error
+	resp, err := router.Call(ctx, s.cfg.Router, route, kvdv1.Evictable_Report_FullMethodName, report, s.local.Report)
+	s.namespaces.get(ns).hostWrites.setShare(resp.GetWriteShareBytes()) // zero after an error
 	if err == nil {
-		s.stateOf(ns).reporter.capacityLimit.Store(resp.GetCapacityLimitBytes())
+		s.namespaces.get(ns).reporter.capacityLimit.Store(resp.GetCapacityLimitBytes())
 	} else if ctx.Err() == nil {
 		s.cfg.Logger.Info("failed to reach a namespace's evictor; will retry", "namespace", ns.GetName(), "err", err)
 	}

@@ -3,13 +3,10 @@ package evictable
 import (
 	"context"
 	"log/slog"
-	"maps"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/raft"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
@@ -19,7 +16,6 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cluster/router"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
-	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/server/internal/shared/traffic"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -114,37 +110,29 @@ type Config struct {
 	Traffic    *traffic.Counters
 }
 
-// Service implements kvdv1.EvictableServer. It is safe for concurrent use.
+// Service implements kvdv1.EvictableServer with the roles of one node. It is safe for concurrent use.
 type Service struct {
-	kvdv1.UnimplementedEvictableServer
-	cfg      Config
-	sessions Sessions
-	// changed is notified when a value may have become obsolete.
-	changed syncutil.Signal
-
-	mu         sync.Mutex
-	namespaces map[uint32]*namespace
-}
-
-// A namespace is this node's state for one namespace that evicts.
-type namespace struct {
-	uncommitted *uncommittedValues
-	reconciler  *reconciler
-	reporter    *reporter
-	hostWrites  hostWrites
-	evictor     *evictor // idle unless this node leads the namespace's evictorShard
-	// oldest has, by shard, a version below which this node's replica has no record.
-	oldest []atomic.Uint64
+	*node
+	*ownerService
+	*leaderService
+	*evictorService
+	*reportService
 }
 
 // New returns a Service, which does nothing in the background until Start is called.
 func New(cfg Config) *Service {
 	cfg.HeapBytes = max(cfg.HeapBytes, minHeapBytes)
-	return &Service{
-		cfg:        cfg,
-		changed:    syncutil.NewSignal(),
-		namespaces: map[uint32]*namespace{},
+	n := &node{cfg: cfg, changed: syncutil.NewSignal()}
+	reports := newReportService(n)
+	s := &Service{
+		node:           n,
+		ownerService:   newOwnerService(n, reports),
+		leaderService:  newLeaderService(n, reports),
+		evictorService: newEvictorService(n),
+		reportService:  reports,
 	}
+	n.local = s
+	return s
 }
 
 // SetSessions must be called before the Service gets requests. The sessions are not part of Config, because they
@@ -176,61 +164,11 @@ func (s *Service) everyInterval(task func(context.Context, *kvdv1.NamespaceInfo)
 }
 
 func (s *Service) forgetDropped() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	maps.DeleteFunc(s.namespaces, func(id uint32, _ *namespace) bool { return s.cfg.Namespaces.Dropped(id) })
-}
-
-// stateOf returns the state of a namespace, and creates it on first use.
-func (s *Service) stateOf(ns *kvdv1.NamespaceInfo) *namespace {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	id := ns.GetId()
-	if s.namespaces[id] == nil {
-		s.namespaces[id] = &namespace{
-			uncommitted: newUncommittedValues(int(s.cfg.HeapBytes / uncommittedShare)),
-			reconciler:  newReconciler(s.cfg.ChunkGrace, s.cfg.NewMember),
-			reporter:    newReporter(),
-			evictor:     newEvictor(newPolicy(int(s.cfg.HeapBytes/lastUseShare)), s.cfg.Spec.GetShards()),
-			oldest:      make([]atomic.Uint64, s.cfg.Spec.GetShards()+1),
-		}
-	}
-	return s.namespaces[id]
-}
-
-// authorize is like lookUp for a client, which must have the given right.
-func (s *Service) authorize(ctx context.Context, right meta.Right, id uint32) (*kvdv1.NamespaceInfo, error) {
-	if _, err := auth.FromContext(ctx).AuthorizeID(ctx, s.cfg.Meta, right, id); err != nil {
-		return nil, err
-	}
-	return s.lookUp(ctx, id)
-}
-
-// lookUp returns a namespace that evicts, or a status error.
-func (s *Service) lookUp(ctx context.Context, id uint32) (*kvdv1.NamespaceInfo, error) {
-	ns, err := s.cfg.Meta.NamespaceByID(ctx, id)
-	if err == nil && !ns.GetEvict() {
-		return nil, rpcerr.Invalid("%s does not evict, so its cache takes no puts; use the SDK",
-			objecturl.Describe(ns.GetName()))
-	}
-	return ns, err
-}
-
-// leading returns this node's replica of a shard if that serves as the leader, without asking a quorum.
-func (s *Service) leading(shard uint32) (*replica.Replica, error) {
-	r := s.cfg.Replicas.Get(shard)
-	if r == nil {
-		return nil, rpcerr.NoReplica(shard)
-	}
-	if r.ServedTerm() == 0 {
-		return nil, rpcerr.NotLeader(shard, r.Raft)
-	}
-	return r, nil
-}
-
-func (s *Service) tagOf(key []byte) layout.KeyTag {
-	hash := layout.HashKey(s.cfg.Spec.GetHashSeed(), key)
-	return hash.Tag(hash.Shard(s.cfg.Spec.GetShards()))
+	dropped := s.cfg.Namespaces.Dropped
+	s.ownerService.namespaces.forget(dropped)
+	s.leaderService.oldest.forget(dropped)
+	s.evictorService.namespaces.forget(dropped)
+	s.reportService.namespaces.forget(dropped)
 }
 
 func routeTo(shard uint32) router.Route { return router.Route{Shard: shard, Timeout: callTimeout} }

@@ -64,7 +64,7 @@ func (scan scanFunc) fromOldest(oldest *atomic.Uint64) scanFunc {
 }
 
 // Sample implements kvdv1.EvictableServer.
-func (s *Service) Sample(ctx context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
+func (s *leaderService) Sample(ctx context.Context, req *kvdv1.SampleRequest) (*kvdv1.SampleResponse, error) {
 	r, err := s.leading(req.GetShard())
 	if err != nil {
 		return nil, err
@@ -76,7 +76,7 @@ func (s *Service) Sample(ctx context.Context, req *kvdv1.SampleRequest) (*kvdv1.
 	var scan scanFunc = func(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
 		return r.ScanEvictable(req.GetNamespaceId(), from, f)
 	}
-	scan = scan.fromOldest(&s.stateOf(ns).oldest[r.Number])
+	scan = scan.fromOldest(&s.oldest.get(ns)[r.Number])
 	u := r.Usage(req.GetNamespaceId())
 	resp := &kvdv1.SampleResponse{Keys: u.Keys, ChargedBytes: u.Bytes, RecordBytes: u.Bytes - u.EvictableBytes}
 	resp.OwnedBytes = r.OwnedBytes(req.GetNamespaceId())
@@ -88,7 +88,7 @@ func (s *Service) Sample(ctx context.Context, req *kvdv1.SampleRequest) (*kvdv1.
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
-	resp.Reads = s.stateOf(ns).reporter.takeReads()
+	resp.Reads = s.reports.takeReads(ns)
 	return resp, nil
 }
 
@@ -131,7 +131,7 @@ func readNewest(scan scanFunc, after, applied uint64) ([]*kvdv1.EvictableRecord,
 }
 
 // ListOwned implements kvdv1.EvictableServer.
-func (s *Service) ListOwned(_ context.Context, req *kvdv1.ListOwnedRequest) (*kvdv1.ListOwnedResponse, error) {
+func (s *leaderService) ListOwned(_ context.Context, req *kvdv1.ListOwnedRequest) (*kvdv1.ListOwnedResponse, error) {
 	r, err := s.leading(req.GetShard())
 	if err != nil {
 		return nil, err
@@ -164,7 +164,9 @@ func (s *Service) ListOwned(_ context.Context, req *kvdv1.ListOwnedRequest) (*kv
 }
 
 // Remove implements kvdv1.EvictableServer.
-func (s *Service) Remove(ctx context.Context, req *kvdv1.RemoveRecordsRequest) (*kvdv1.RemoveRecordsResponse, error) {
+func (s *leaderService) Remove(
+	ctx context.Context, req *kvdv1.RemoveRecordsRequest,
+) (*kvdv1.RemoveRecordsResponse, error) {
 	r, err := s.leading(req.GetShard())
 	if err != nil {
 		return nil, err
@@ -200,7 +202,7 @@ func countStored(r *replica.Replica, namespace uint32, records []*kvdv1.Evictabl
 }
 
 // remove deletes the keys that still have the records' versions.
-func (s *Service) remove(
+func (s *leaderService) remove(
 	ctx context.Context, r *replica.Replica, namespace uint32, records ...*kvdv1.EvictableRecord,
 ) error {
 	defer s.changed.Notify()

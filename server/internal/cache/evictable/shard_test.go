@@ -56,3 +56,22 @@ func TestSamplesDoNotScanTheEvictedRecordsAgain(t *testing.T) {
 	}
 	require.Less(t, skipped, uint64(versions))
 }
+
+func TestReadNewestEndsWithTheNewest(t *testing.T) {
+	const newest = 3000 // records of 1 KiB, about three times what a response takes
+	key := make([]byte, 1<<10)
+	scan := func(from uint64, f func(*kvdv1.EvictableRecord) bool) error {
+		for version := from; version <= newest; version++ {
+			if !f(&kvdv1.EvictableRecord{Key: key, Version: version}) {
+				break
+			}
+		}
+		return nil
+	}
+	for _, applied := range []uint64{newest, 1 << 40} { // Other namespaces may have written since.
+		page, err := readNewest(scan, 0, applied)
+		require.NoError(t, err)
+		require.Less(t, len(page), newest/2)
+		require.EqualValues(t, newest, page[len(page)-1].GetVersion())
+	}
+}

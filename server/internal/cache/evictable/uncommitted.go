@@ -143,9 +143,9 @@ func (u *uncommittedValues) chunks() (stored, storing []layout.EvictableChunk) {
 }
 
 // sweep forgets the chunks that have been committed, and drops those that have expired.
-func (s *Service) sweep(ctx context.Context, ns *kvdv1.NamespaceInfo) {
+func (s *ownerService) sweep(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	byShard := map[uint32][]layout.EvictableChunk{}
-	stored, _ := s.stateOf(ns).uncommitted.chunks()
+	stored, _ := s.namespaces.get(ns).uncommitted.chunks()
 	for _, c := range stored {
 		shard := s.cfg.Shards.ShardOf([]byte(c.Key))
 		byShard[shard] = append(byShard[shard], c)
@@ -159,14 +159,14 @@ func (s *Service) sweep(ctx context.Context, ns *kvdv1.NamespaceInfo) {
 	}
 }
 
-func (s *Service) sweepShard(
+func (s *ownerService) sweepShard(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, shard uint32, chunks []layout.EvictableChunk,
 ) error {
-	uncommitted := s.stateOf(ns).uncommitted
+	uncommitted := s.namespaces.get(ns).uncommitted
 	for batch := range slices.Chunk(chunks, maxChunkSet) {
 		asked := time.Now() // A commit may follow the leader's read, however late the answer arrives.
 		resp, err := router.Call(ctx, s.cfg.Router, routeTo(shard),
-			kvdv1.Evictable_FindCommitted_FullMethodName, newChunkSet(ns.GetId(), batch...), s.FindCommitted)
+			kvdv1.Evictable_FindCommitted_FullMethodName, newChunkSet(ns.GetId(), batch...), s.local.FindCommitted)
 		if err != nil {
 			return err
 		}
@@ -185,7 +185,7 @@ func (s *Service) sweepShard(
 }
 
 // FindCommitted implements kvdv1.EvictableServer.
-func (s *Service) FindCommitted(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.ChunkSelection, error) {
+func (s *leaderService) FindCommitted(ctx context.Context, req *kvdv1.ChunkSet) (*kvdv1.ChunkSelection, error) {
 	chunks := req.GetChunks()
 	if len(chunks) == 0 {
 		return &kvdv1.ChunkSelection{}, nil

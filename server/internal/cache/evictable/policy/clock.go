@@ -1,4 +1,4 @@
-package evictable
+package policy
 
 import (
 	"slices"
@@ -35,11 +35,11 @@ type recentPut struct {
 }
 
 // advance counts a put.
-func (c *clock) advance(r record) {
+func (c *clock) advance(r Record) {
 	if c.recent == nil {
 		c.recent = map[uint32][]recentPut{}
 	}
-	puts := c.recent[r.tag.Shard()]
+	puts := c.recent[r.Tag.Shard()]
 	if len(puts) == maxRecentPuts {
 		puts = slices.Delete(puts, 0, maxRecentPuts/2)
 	}
@@ -48,7 +48,7 @@ func (c *clock) advance(r record) {
 	}
 	c.now = moment{puts: c.now.puts + 1, unixMs: max(c.now.unixMs, r.GetWrittenUnixMs())}
 	puts[len(puts)-1].end = c.now
-	c.recent[r.tag.Shard()] = puts
+	c.recent[r.Tag.Shard()] = puts
 }
 
 // at returns the moment of a read that saw appliedIndex in a shard, and whose report arrived at the

@@ -1,4 +1,4 @@
-package evictable
+package policy
 
 import (
 	"container/list"

@@ -1,4 +1,4 @@
-package evictable
+package policy
 
 import (
 	"math"
@@ -166,16 +166,16 @@ func newDuel() *duel {
 }
 
 // resize adapts the simulations to the namespace's usage and limit.
-func (d *duel) resize(u usage) {
+func (d *duel) resize(u Usage) {
 	before := d.shift
-	for u.keys>>d.shift > maxSimulated {
+	for u.Keys>>d.shift > maxSimulated {
 		d.shift++
 	}
-	for d.shift > 0 && u.keys>>d.shift < minSimulated {
+	for d.shift > 0 && u.Keys>>d.shift < minSimulated {
 		d.shift--
 	}
-	d.room = max(u.limit, 0) >> d.shift
-	d.meanSize = u.bytes / max(u.keys, 1)
+	d.room = max(u.Limit, 0) >> d.shift
+	d.meanSize = u.Bytes / max(u.Keys, 1)
 	if d.shift <= before {
 		return
 	}
@@ -236,26 +236,26 @@ func (d *duel) noteMiss(tag layout.KeyTag, appliedIndex uint64, at moment) {
 	d.history.Put(tag, h)
 }
 
-func (d *duel) noteWrite(r record, now moment) {
-	if !d.simulates(r.tag) {
+func (d *duel) noteWrite(r Record, now moment) {
+	if !d.simulates(r.Tag) {
 		return
 	}
-	if h, _ := d.history.Get(r.tag); h.state == evicted {
-		d.countMiss(r.tag, h, now) // The report of the miss is late or lost.
+	if h, _ := d.history.Get(r.Tag); h.state == evicted {
+		d.countMiss(r.Tag, h, now) // The report of the miss is late or lost.
 	}
-	d.put(r.tag, keyHistory{size: r.GetChargedBytes(), version: r.GetVersion(), state: stored}, now)
+	d.put(r.Tag, keyHistory{size: r.GetChargedBytes(), version: r.GetVersion(), state: stored}, now)
 }
 
-func (d *duel) noteEviction(r record, now moment) {
-	if !d.simulates(r.tag) {
+func (d *duel) noteEviction(r Record, now moment) {
+	if !d.simulates(r.Tag) {
 		return
 	}
-	h, _ := d.history.Get(r.tag)
+	h, _ := d.history.Get(r.Tag)
 	h.size = r.GetChargedBytes()
 	h.version = r.GetVersion()
 	h.lastEviction = now.puts
 	h.state = evicted
-	d.history.Put(r.tag, h)
+	d.history.Put(r.Tag, h)
 }
 
 func (d *duel) countMiss(tag layout.KeyTag, h keyHistory, at moment) {

@@ -1,6 +1,9 @@
-package evictable
+// Package evictabletest has the workloads that the eviction policy must serve. They run on a simulation in
+// package policy, and on a cluster in package evictable.
+package evictabletest
 
 import (
+	"container/list"
 	"fmt"
 	"math"
 	"math/rand/v2"
@@ -8,12 +11,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/assert"
-
-	"github.com/kvd-io/kvd/storage/layout"
 )
-
-// This file has the workloads that the policy must serve. They run on a simulation in
-// policy_test.go, and on a cluster in capacity_test.go, for which their names are exported.
 
 const (
 	// Room is the number of values of MeanSize that a namespace usually holds in these tests.
@@ -52,7 +50,8 @@ type Job struct {
 	Sizes []int64
 }
 
-func (j *Job) keys(dataset string, indexes []int) []Key {
+// Keys returns the keys that have the given indexes in a dataset.
+func (j *Job) Keys(dataset string, indexes []int) []Key {
 	keys := make([]Key, len(indexes))
 	for i, index := range indexes {
 		keys[i] = Key{Dataset: dataset, Index: index, Size: j.Sizes[index%len(j.Sizes)]}
@@ -77,14 +76,14 @@ func (j *Job) getOrPut(keys []Key) float64 {
 // hits.
 func (j *Job) Epochs(dataset string, keys, epochs int) (hits []float64) {
 	for range epochs {
-		hits = append(hits, j.getOrPut(j.keys(dataset, j.Rand.Perm(keys))))
+		hits = append(hits, j.getOrPut(j.Keys(dataset, j.Rand.Perm(keys))))
 	}
 	return hits
 }
 
 // ReadBehindWriter gets each key once, after lag further puts, and returns the share of hits.
 func (j *Job) ReadBehindWriter(dataset string, lag, gets int) float64 {
-	keys := j.keys(dataset, j.Rand.Perm(lag+gets))
+	keys := j.Keys(dataset, j.Rand.Perm(lag+gets))
 	for batch := range slices.Chunk(keys[:lag], j.Batch) {
 		j.Cache.Put(batch)
 	}
@@ -104,13 +103,6 @@ func (j *Job) Require(least float64, hits ...float64) {
 	assert.GreaterOrEqual(j.T, slices.Min(hits), least)
 }
 
-func mean(values []float64) (m float64) {
-	for _, v := range values {
-		m += v / float64(len(values))
-	}
-	return m
-}
-
 // zipf returns indexes below n, where the probability of i is proportional to (i+1)^-exponent.
 func zipf(rng *rand.Rand, exponent float64, n, count int) []int {
 	cumulative := make([]float64, n)
@@ -128,15 +120,16 @@ func zipf(rng *rand.Rand, exponent float64, n, count int) []int {
 
 // An exactLRU is the Cache with which others are compared.
 type exactLRU struct {
-	values lruList[struct{}]
-	limit  int64
+	order    list.List // of Key, least recently used first
+	elements map[Key]*list.Element
+	room     int64
 }
 
 func (c *exactLRU) Get(keys []Key) (missing []Key) {
 	for _, key := range keys {
-		tag := simulatedTag(key)
-		c.values.touch(tag)
-		if !c.values.contains(tag) {
+		if e := c.elements[key]; e != nil {
+			c.order.MoveToBack(e)
+		} else {
 			missing = append(missing, key)
 		}
 	}
@@ -145,16 +138,21 @@ func (c *exactLRU) Get(keys []Key) (missing []Key) {
 
 func (c *exactLRU) Put(keys []Key) {
 	for _, key := range keys {
-		c.values.put(lruEntry[struct{}]{tag: simulatedTag(key), size: key.Size})
-		for c.values.bytes > c.limit {
-			c.values.remove(c.values.oldest().tag)
+		c.remove(key)
+		c.elements[key] = c.order.PushBack(key)
+		c.room -= key.Size
+		for c.room < 0 {
+			c.remove(c.order.Front().Value.(Key))
 		}
 	}
 }
 
-func simulatedTag(key Key) layout.KeyTag {
-	hash := layout.HashKey(1, key.Bytes())
-	return hash.Tag(hash.Shard(simulatedShards))
+func (c *exactLRU) remove(key Key) {
+	if e := c.elements[key]; e != nil {
+		c.order.Remove(e)
+		delete(c.elements, key)
+		c.room += key.Size
+	}
 }
 
 // A Workload runs a job, and checks its hits.
@@ -186,10 +184,10 @@ var Workloads = []Workload{
 		j.Require(0.4, j.Epochs("b", 2*j.Room, 5)[4])
 	}},
 	{Name: "Zipf", NeedsLastUses: true, Run: func(j *Job) {
-		keys := j.keys("a", zipf(j.Rand, 0.9, 10*j.Room, 20*j.Room))
+		keys := j.Keys("a", zipf(j.Rand, 0.9, 10*j.Room, 20*j.Room))
 		warmUp, measured := keys[:len(keys)/2], keys[len(keys)/2:]
 		lru := *j
-		lru.Cache = &exactLRU{limit: int64(j.Room) * MeanSize}
+		lru.Cache = &exactLRU{elements: map[Key]*list.Element{}, room: int64(j.Room) * MeanSize}
 		lru.getOrPut(warmUp)
 		j.getOrPut(warmUp)
 		j.Require(lru.getOrPut(measured)-0.02, j.getOrPut(measured))

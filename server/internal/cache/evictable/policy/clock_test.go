@@ -1,4 +1,4 @@
-package evictable
+package policy
 
 import (
 	"testing"
@@ -14,7 +14,7 @@ func TestClockDatesReads(t *testing.T) {
 	put := func(shard uint32, version uint64, keys int) {
 		for i := range keys {
 			tag := layout.HashKey(0, []byte{byte(i)}).Tag(shard)
-			c.advance(record{&kvdv1.EvictableRecord{Version: version}, tag})
+			c.advance(Record{&kvdv1.EvictableRecord{Version: version}, tag})
 		}
 	}
 	put(2, 10, 3) // puts 1 to 3
