@@ -1,7 +1,7 @@
 version: "2"
 
 run:
-  build-tags: [conformance, deploy, e2e, pebblegozstd, rdmaguest, release, servers, slurm, spin, upgrade]
+  build-tags: [conformance, deploy, e2e, pebblegozstd, release, servers, slurm, spin, upgrade]
 
 formatters:
   enable: [gofmt]

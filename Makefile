@@ -34,7 +34,9 @@ endif
 MODULES = $(shell $(GO) list -m -f '{{.Dir}}')
 
 # golangci-lint is not a tool in go.mod because it would add hundreds of modules to the SDK's graph.
-GOLANGCI_LINT ?= $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
+GOLANGCI_LINT = github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
+# The linter adds these to the tags in .golangci.yml, which must suit every build that it checks.
+LINT_TAGS = rdmaguest
 
 # cgo's output names its sources by absolute path, even with -trimpath, and linters open them. A flag
 # that depends on the directory keeps lint from using what another checkout left in the build cache.
@@ -183,7 +185,8 @@ cover-report: ## report on all targets that have run with COVER=DIR
 
 .PHONY: lint vulncheck tidy generate clean
 lint: ## run static checks
-	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' $(GOLANGCI_LINT) run $(MODULES:%=%/...)
+	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' $(GO) run $(GOLANGCI_LINT) run --build-tags $(LINT_TAGS) $(MODULES:%=%/...)
+	GOFLAGS='$(GOFLAGS) $(CGO_PER_CHECKOUT)' GO='$(GO)' test/lint/other-builds.sh $(GOLANGCI_LINT) $(LINT_TAGS)
 	@set -e; for module in $(MODULES); do $(GO) -C $$module mod tidy -diff; done
 	$(GO) test -vet=off ./test/lint ./internal/tools/genproto
 
