@@ -1,6 +1,6 @@
 """Renders the benchmark results in docs/performance/*.json.
 
-It replaces the marked regions of docs/performance.md and README.md, and draws their charts. The
+It replaces the marked regions of docs/performance.md and README.md, and draws the README's chart. The
 output depends only on the results, whose format is Report in bench/internal/harness.
 """
 
@@ -39,7 +39,6 @@ SECTIONS = {  # name: heading in docs/performance.md
 }
 WORST_CALLS = 10  # the number of calls that are shown with their times
 KVD = "kvd"
-OPTIONAL = {"JuiceFS"}  # baselines that are measured only if they are installed
 TIME_UNITS = {"s", "ms", "µs"}
 TIMES = "\N{MULTIPLICATION SIGN}"
 FASTER_COLOR, SLOWER_COLOR = "#2b7bba", "#e08214"
@@ -60,32 +59,30 @@ HEADLINE = {  # what the README shows, by its label; only the last needs all nod
         "store", "Get, shared memory, 1 caller", "memcached"
     ),
 }
-SUMMARY = [  # the bars of the chart in docs/performance.md
-    *(
-        Comparison("hosts", f"{task}, {topology}", "direct S3")
-        for task in (
-            "First epoch",
-            "Later epoch",
-            "First epoch with local=True",
-            "Later epoch with local=True",
-            "Save",
-            "Save and flush",
-        )
-        for topology in ("slow bucket", "fast bucket", "two networks")
+SUMMARY = {  # the comparisons that open docs/performance.md, by their labels
+    "A later epoch, if the bucket is the bottleneck": HEADLINE["Later epoch, slow bucket"],
+    "The first epoch, if the bucket is fast": HEADLINE["First epoch, fast bucket"],
+    "Loading a model on all hosts, from a slow bucket": Comparison(
+        "hosts", "Cold model, slow bucket", "direct S3"
     ),
-    *(
-        Comparison("loader", "Cached epoch, many samples per file", baseline)
-        for baseline in ("LitData", "MosaicML Streaming", "WebDataset")
+    "Waiting for a checkpoint to be safe, with a slow bucket": Comparison(
+        "hosts", "Save, slow bucket", "direct S3"
     ),
-    Comparison("loader", "New job, cold, many samples per file", "s3torchconnector"),
-    Comparison("loader", "New job, cached, many samples per file", "s3torchconnector"),
-    Comparison("mount", "Cached small files, shuffled", "rclone"),
-    Comparison("mount", "Cached small files, shuffled", "JuiceFS"),
-    Comparison("store", "Get, shared memory, 1 caller", "memcached"),
-    Comparison("store", "Get, TCP, 16 processes", "memcached"),
-    Comparison("store", "Put, 1 caller", "etcd"),
-    Comparison("store", "Put, 256 callers", "etcd"),
-]
+    "Waiting until a fast bucket has that checkpoint": Comparison(
+        "hosts", "Save and flush, fast bucket", "direct S3"
+    ),
+    "Loading cached samples in Python": Comparison(
+        "loader", "Cached epoch, many samples per file", "LitData"
+    ),
+    "Reading cached small files through a mount": Comparison(
+        "mount", "Cached small files, shuffled", "rclone"
+    ),
+    "Getting one cached tensor in Python": Comparison(
+        "compute", "Tensor, one key, a loop: first hit", "Valkey"
+    ),
+    "Caching values of 1 MiB": Comparison("put", "Put 16 values of 1 MiB", "Mooncake Store"),
+    "Putting 1 KiB durably, from many callers": HEADLINE["Put 1 KiB durably, many callers"],
+}
 
 
 class Bar(NamedTuple):
@@ -255,14 +252,13 @@ def render_section(section, report):
     )
 
 
-def render_losses(speeds):
-    losses = {}
-    for (section, task, baseline), speedup in speeds.items():
-        if is_loss(speedup) and section != "calls":  # which lists its many losses itself
-            key = SECTIONS[section], task
-            losses.setdefault(key, []).append(f"{number(speedup)}{TIMES} {baseline}")
-    rows = [(*key, ", ".join(texts)) for key, texts in losses.items()]
-    return table(["Benchmark", "Task", "kvd's speed"], rows)
+def render_summary(speeds: dict[Comparison, float]) -> str:
+    rows = []
+    for label, c in SUMMARY.items():
+        anchor = SECTIONS[c.section].lower().replace(" ", "-")
+        ratio = Bar(label, speeds[c], c.baseline).ratio
+        rows.append((f"[{label}](#{anchor})", f"**{ratio}**" if is_loss(speeds[c]) else ratio))
+    return table(["Task", "kvd's speed"], rows)
 
 
 def render_headline(bars, hosts):
@@ -277,11 +273,12 @@ def render_headline(bars, hosts):
     )
 
 
-def draw_chart(bars, path, *, font_size):
+def draw_chart(bars, path):
     """Draw bars that start at 1, on a logarithmic scale.
 
     The background is opaque, so that the chart is also readable on a dark page.
     """
+    font_size = 12
     matplotlib.rcParams["font.size"] = font_size
     matplotlib.rcParams["svg.hashsalt"] = "kvd"  # keeps SVG IDs stable
     row_inches = font_size / 31
@@ -325,22 +322,20 @@ def main():
     if "flows" in reports:
         reports["flows"] = against_unlimited_flows(reports["flows"])
     speeds = compare_all(reports)
-    for c in *HEADLINE.values(), *SUMMARY:
-        if c not in speeds and c.baseline not in OPTIONAL:
+    for c in *HEADLINE.values(), *SUMMARY.values():
+        if c not in speeds:
             sys.exit(f'{paths[c.section]} lacks "{c.task}" against {c.baseline}; run all scenarios')
 
     headline = [Bar(label, speeds[c], c.baseline) for label, c in HEADLINE.items()]
-    summary = [Bar(c.task, speeds[c], c.baseline) for c in SUMMARY if c in speeds]
     regions = {section: render_section(section, report) for section, report in reports.items()}
     for section in SECTIONS.keys() - reports.keys():
         regions[section] = f"Not published yet. `make bench SECTIONS={section}` measures it."
-    regions["losses"] = render_losses(speeds)
+    regions["summary"] = render_summary(speeds)
     if new:
         shutil.copyfile(new, RESULTS / f"{new.stem}.json")
     replace_regions(ROOT / "docs/performance.md", regions)
     replace_regions(ROOT / "README.md", {"headline": render_headline(headline, reports["hosts"])})
-    draw_chart(headline, RESULTS / "headline.svg", font_size=12)
-    draw_chart(summary, RESULTS / "summary.svg", font_size=9)
+    draw_chart(headline, RESULTS / "headline.svg")
 
 
 if __name__ == "__main__":
