@@ -1,6 +1,6 @@
 """Renders the benchmark results in docs/performance/*.json.
 
-It replaces the marked regions of docs/performance.md and README.md, and draws the README's chart. The
+It replaces the marked regions of docs/performance.md and README.md, and draws a chart. The
 output depends only on the results, whose format is Report in bench/internal/harness.
 """
 
