@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/origin"
 )
 
@@ -46,8 +47,10 @@ import (
 const (
 	// parallelDeletes is the number of deletes that a wave has in flight.
 	parallelDeletes = 256
-	// parallelCopies is lower, because the bytes of a copy may pass through the client.
-	parallelCopies = 128
+	// The bytes of a copy may pass through the client, so a wave of large files has fewer copies in flight.
+	minParallelCopies = 4
+	maxParallelCopies = 128
+	maxCopyCost       = 8 << 20 // a larger value is streamed
 	// maxListingAge is how long a delete through a cluster relies on the listing for the key's version. After
 	// that, it asks the origin again, so that a key which was replaced long ago fails the call instead of
 	// stopping the queue.
@@ -86,13 +89,24 @@ func CopyOldestFirst(items []kvd.Item, copyItem func(*kvd.Item, *WriteGroup) err
 			end++
 		}
 		group := NewWriteGroup()
-		err := inParallel(slices.All(items[:end]), parallelCopies, func(i int) error { return copyItem(&items[i], group) })
+		limit := parallelCopies(items[:end])
+		err := inParallel(slices.All(items[:end]), limit, func(i int) error { return copyItem(&items[i], group) })
 		if err != nil {
 			return err
 		}
 		items = items[end:]
 	}
 	return nil
+}
+
+// parallelCopies returns how many files of a wave this machine can copy at a time.
+func parallelCopies(items []kvd.Item) int {
+	var total int64
+	for _, it := range items {
+		total += min(it.Size, maxCopyCost)
+	}
+	meanCost := max(int(total/int64(len(items))), 1)
+	return min(max(machine.Detect().SaveBytes()/meanCost, minParallelCopies), maxParallelCopies)
 }
 
 // inParallel calls do with the index of each item. After an error, it starts no further call. It lets those in
