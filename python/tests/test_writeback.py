@@ -10,6 +10,7 @@ import pytest
 import kvd
 from cluster import eventually, write_files
 from kvd._agent import uploads
+from kvd._fsspec.write_order import waves_oldest_first
 
 
 @pytest.fixture
@@ -105,9 +106,56 @@ def test_fsspec_keeps_the_order_of_writes(runs):
     assert not any(runs.list())
 
 
+def wave_sizes(client, prefix):
+    return [len(wave) for wave in waves_oldest_first(client, [f.key for f in client.list(prefix)])]
+
+
+@pytest.mark.parametrize("call", ["pipe", "put", "copy", "mv"])
+def test_fsspec_bulk_call_writes_one_wave(runs, tmp_path, call):
+    fs, root = fsspec.filesystem("kvd", batch_size=4), runs.namespace
+    files = {f"rank-{rank}": b"data" for rank in range(40)}
+    write_files(tmp_path, files)
+    runs.put("step/config", b"first")
+    if call == "pipe":
+        fs.pipe({f"{root}/step/{name}": data for name, data in files.items()})
+    elif call == "put":
+        fs.put(f"{tmp_path}/*", f"{root}/step/")
+    else:
+        runs.put_many([(f"tmp/{name}", data) for name, data in files.items()])
+        getattr(fs, call)(f"{root}/tmp/*", f"{root}/step/")
+    runs.put("step/done", b"last")
+    assert wave_sizes(runs, "step/") == [1, len(files), 1]
+    runs.flush()
+    assert wave_sizes(runs, "step/") == [1, len(files), 1]
+
+
+def test_fsspec_without_concurrency_writes_in_series(runs):
+    fs = fsspec.filesystem("kvd", batch_size=1)
+    fs.pipe({f"{runs.namespace}/step/{name}": b"data" for name in ("b", "a", "done")})
+    assert wave_sizes(runs, "step/") == [1, 1, 1]
+
+
+def test_fsspec_removes_no_data_before_its_marker(cluster, runs, store, key):
+    fs, root = fsspec.filesystem("kvd"), runs.namespace
+    fs.pipe({f"{root}/step/rank-{rank}": b"data" for rank in range(8)})
+    runs.put("step/done", b"marker")
+    # Another program replaces the marker while the deletes wait, so its delete cannot succeed.
+    block(runs, store / key / "log")
+    fs.rm(f"{root}/step", recursive=True)
+    (store / key / "step/done").write_bytes(b"their marker")
+    resolve = functools.partial(cluster.kvctl, "-n", root, "resolve")
+    resolve("log", "--discard")
+    with pytest.raises(kvd.OriginConflictError, match="step/done"):
+        runs.flush()
+    assert len(list((store / key / "step").iterdir())) == 9
+    resolve("step/done", "--overwrite")
+    runs.flush()
+    assert not list((store / key).glob("step/*"))
+
+
 @pytest.mark.parametrize("rewritten", ["1", "done"])
 def test_fsspec_move_stops_at_a_rewritten_file(runs, monkeypatch, rewritten):
-    fs, root, copy = fsspec.filesystem("kvd"), runs.namespace, kvd.Client.copy
+    fs, root, copy = fsspec.filesystem("kvd"), runs.namespace, kvd.Client._copy
     for name in "0", "1", "done":
         runs.put(f"tmp/{name}", b"data")
 
@@ -116,7 +164,7 @@ def test_fsspec_move_stops_at_a_rewritten_file(runs, monkeypatch, rewritten):
         if source == f"tmp/{rewritten}":
             runs.put(source, b"newer")
 
-    monkeypatch.setattr(kvd.Client, "copy", copy_and_rewrite)
+    monkeypatch.setattr(kvd.Client, "_copy", copy_and_rewrite)
     with pytest.raises(kvd.ConflictError, match="written meanwhile"):
         fs.mv(f"{root}/tmp", f"{root}/final", recursive=True)
     assert [file.key for file in runs.list("tmp/")] == ["tmp/0", "tmp/1", "tmp/done"]

@@ -5,16 +5,18 @@ from __future__ import annotations
 import collections
 import contextlib
 import errno
+import itertools
 import shutil
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Any
 
 from .._errors import ConflictError, InvalidError
+from .._types import write_options
 from .entries import _ancestors, _attributes
 from .files import COPY_BLOCK
 from .listings import changing
-from .transfers import _SKIP_REMEDY, Transfers, _Planner
-from .write_order import delete_newest_first, oldest_first
+from .transfers import _SKIP_REMEDY, GROUP_OPTION, Transfers, _Planner
+from .write_order import delete_newest_first, new_group, waves_oldest_first
 
 
 class Changes(Transfers):
@@ -37,9 +39,9 @@ class Changes(Transfers):
         """
         ignore_missing = on_error == "ignore" or (on_error is None and recursive)
 
-        def copy_file(source: str, target: str) -> None:
+        def copy_file(source: str, target: str, grouped: dict[str, Any]) -> None:
             try:
-                self.cp_file(source, target, **options)
+                self.cp_file(source, target, **grouped)
             except FileNotFoundError:
                 if not ignore_missing or self.exists(source):  # the target's namespace is missing
                     raise
@@ -47,18 +49,22 @@ class Changes(Transfers):
         pairs = _Planner(self).plan("copy", path1, path2, recursive, maxdepth)
         if recursive and not skip_invalid:
             self._check_complete(path1, pairs, _SKIP_REMEDY)
-        self._in_order(copy_file, pairs)
+        for ready in self._rounds(pairs):
+            grouped = itertools.repeat(self._as_group(options))
+            self._map(copy_file, *zip(*ready, strict=True), grouped)
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy a file. Within a namespace, a large file's bytes are shared and not transferred."""
         attributes = _attributes(options)
+        group = options.get(GROUP_OPTION)
         try:
             # The cluster copies at once, so a transaction needs a file that it can commit later.
             if self._intrans or not self._same_namespace(path1, path2):
-                self._stream(path1, path2, not self._intrans, attributes)
+                self._stream(path1, path2, not self._intrans, {**attributes, GROUP_OPTION: group})
                 return
             with self._resolve(path1) as (client, _), changing(self._strip_protocol(path2)):
-                client.copy(self._key(path1), self._key(path2), **attributes)
+                write = {**write_options(**attributes), "group": group}
+                client._copy(self._key(path1), self._key(path2), None, write)
             self._file_created(self._strip_protocol(path2))
         except (FileNotFoundError, IsADirectoryError):
             if not self.isdir(path1):  # recursive copies include directories
@@ -101,7 +107,8 @@ class Changes(Transfers):
                 if source not in directories and not self.isdir(source):
                     raise
 
-        self._in_order(move, pairs)
+        for ready in self._rounds(pairs):
+            self._map(move, *zip(*ready, strict=True))
         self._empty_directories.difference_update(sources)
 
     def _writes_back(self, paths: list[str]) -> bool:
@@ -114,16 +121,20 @@ class Changes(Transfers):
         namespace = self._split(next(iter(targets)))[0]
         with self._resolve(namespace) as (client, _):
             keys = [self._split(source)[1] for source in targets]
-            files = oldest_first(client, keys + [key + "/" for key in keys])
             copied = {}
-            for file in files:
-                target = targets[f"{namespace}/{file.key.removesuffix('/')}"]
-                marker = "/" if file.key.endswith("/") else ""
+
+            def copy(key: str, group: str) -> None:
+                target = targets[f"{namespace}/{key.removesuffix('/')}"]
+                marker = "/" if key.endswith("/") else ""
                 # The listing can name another version than the one that a copy reads.
-                version = client.stat(file.key).version
-                client.copy(file.key, self._key(target) + marker, if_source_version=version)
-                copied[file.key] = version
+                version = client.stat(key).version
+                options = {**write_options(), "group": group}
+                client._copy(key, self._key(target) + marker, version, options)
+                copied[key] = version
                 self._file_created(target)
+
+            for wave in waves_oldest_first(client, keys + [key + "/" for key in keys]):
+                self._map(copy, wave, itertools.repeat(new_group()))
             if copied:
                 delete_newest_first(client, list(copied), list(copied.values()))
         self._empty_directories.difference_update(targets)
@@ -140,8 +151,8 @@ class Changes(Transfers):
                 with contextlib.suppress(ConflictError):  # keep a source that was overwritten
                     client.delete(key, if_version=version)
 
-    def _in_order(self, transfer: Callable[[str, str], None], pairs: list[tuple[str, str]]) -> None:
-        """Transfer concurrently, but never overwrite a file before it has served as a source."""
+    def _rounds(self, pairs: list[tuple[str, str]]) -> list[list[tuple[str, str]]]:
+        """Divide transfers so that no file is overwritten before it has served as a source."""
         pending = [(self._strip_protocol(s), self._strip_protocol(t)) for s, t in pairs]
         rounds = []
         while pending:
@@ -151,8 +162,7 @@ class Changes(Transfers):
             if not ready:
                 raise InvalidError(f"cannot swap {pending[0][0]!r}; go through a temporary name")
             rounds.append(ready)
-        for ready in rounds:
-            self._map(transfer, *zip(*ready, strict=True))
+        return rounds
 
     def _stream(self, source: str, target: str, autocommit: bool, options: dict[str, Any]) -> int:
         """Copy a file's bytes through this process, and return the version that was read."""

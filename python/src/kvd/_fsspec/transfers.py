@@ -28,7 +28,9 @@ from .files import (
     is_upload_of_failed_save,
 )
 from .urls import is_url
+from .write_order import new_group
 
+GROUP_OPTION = "_group"  # by which a bulk operation passes its group to each file's write
 _SKIP_REMEDY = "pass skip_invalid=True to do without them"
 
 
@@ -89,6 +91,8 @@ class Transfers(Directories):
                 if_absent=mode == "xb", if_version=if_version, **_attributes(options)
             )
             write["size"] = options.get("size")  # lets a bucket get equal parts
+            if autocommit:  # a transaction commits its files in order
+                write["group"] = options.get(GROUP_OPTION)
             if mode not in ("wb", "xb", "ab"):
                 raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
             if mode == "xb" and _stat_if_present(client, key):
@@ -205,6 +209,7 @@ class Transfers(Directories):
 
     def pipe(self, path: Any, value: Any = None, **options: Any) -> None:
         if isinstance(path, dict):
+            options = self._as_group(options)
             self._map(lambda name: self.pipe_file(name, path[name], **options), path)
         else:
             self.pipe_file(path, value, **options)
@@ -241,7 +246,13 @@ class Transfers(Directories):
                     os.remove(local_path)  # the cache would otherwise serve the fragment
                     log.warning("discarding %r: its with block raised an exception", path)
             return
-        self._transfer(self.put_file, pairs, callback, options)
+        self._transfer(self.put_file, pairs, callback, self._as_group(options))
+
+    def _as_group(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Return the options for the writes of a bulk operation, which have no order among them."""
+        if self.batch_size == 1:  # the caller may rely on their order
+            return options
+        return {**options, GROUP_OPTION: new_group()}
 
     def _transfer(
         self,

@@ -3,17 +3,33 @@
 from __future__ import annotations
 
 import os
+import secrets
 from collections.abc import Sequence
 
 from .._agent.connection import Connection, Op
 from .._client import Client
-from .._types import Info, decode_items, encode_key
+from .._types import decode_items, encode_key
 
 
-def oldest_first(client: Client, keys: Sequence[str]) -> list[Info]:
-    """Describe the keys that exist, in the order of their writes."""
-    parts = client._pool.stream(Op.WRITE_ORDER, _fields(keys), {}, client._scope)
-    return [info for body, _ in parts for info in decode_items(body)]
+def new_group() -> str:
+    """Return a name under which the writes of one bulk operation count as concurrent.
+
+    The cluster then uploads them together, and a later delete removes them together. They still
+    follow everything that was written before the operation.
+    """
+    return secrets.token_hex(8)
+
+
+def waves_oldest_first(client: Client, keys: Sequence[str]) -> list[list[str]]:
+    """Return the keys that exist, in the order of their writes, with concurrent ones together."""
+    waves: list[list[str]] = []
+    for body, trailer in client._pool.stream(Op.WRITE_ORDER, _fields(keys), {}, client._scope):
+        joins_wave = iter(trailer.get("result", ()))
+        for info in decode_items(body):
+            if not next(joins_wave, False):
+                waves.append([])
+            waves[-1].append(info.key)
+    return waves
 
 
 def delete_newest_first(client: Client, keys: Sequence[str], versions: Sequence[int] = ()) -> None:
