@@ -12,6 +12,7 @@
 //
 //	scenario_test.go  what a seed chooses
 //	job_test.go       the training job
+//	bulk_test.go      its calls that rename and delete whole checkpoints
 //	events_test.go    preemptions, crashes, restarts and faults
 //	trouble_test.go   conflicts, denials and losses that are aimed at one job
 //	fleet_test.go     hosts, their disks and their processes
@@ -20,6 +21,7 @@
 //	operator_test.go  the end of a round
 //	ledger_test.go    the record of what was written and what may be lost
 //	checks_test.go    the promises
+//	control_test.go   a broken variant that must break one
 //	age_test.go       the promise that takes longer than a seed
 //	cleanup_test.go   many short jobs, and what they leave behind
 //	scale_test.go     a job on many hosts, and how its cost may grow

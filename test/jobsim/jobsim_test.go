@@ -96,7 +96,9 @@ func simulate(t *testing.T, sc scenario, command string, f func(*simulation)) {
 		servertest.Network().BufferBytes = 8 << 10 // Clearing larger ones would take a tenth of the time.
 		s := &simulation{scenario: sc, timeline: newTimeline(t), t: t}
 		defer func() {
-			if s.failed() || t.Failed() {
+			if s.failed() && sc.onViolation != nil {
+				sc.onViolation(s.broken)
+			} else if s.failed() || t.Failed() {
 				t.Errorf("%s\n%s\n%s\nrerun: %s", s.summary(), sc, s.timeline, command)
 			}
 		}()

@@ -42,6 +42,8 @@ type scenario struct {
 	troubled bool
 	// eagerPruning sets server.Config.EagerPruning.
 	eagerPruning bool
+	// onViolation, if set, takes the broken promises, which then do not fail the test.
+	onViolation func(map[promise]string)
 }
 
 // A hostSpec describes a server, or a GPU host with a cache node.
