@@ -21,8 +21,10 @@ func (c *Client) ForBulkWrites(ctx context.Context, dir []byte) *Client {
 		return c
 	}
 	view := c.CacheListings(bulkListingAge)
-	// If the listing fails, the view looks up each key, and reports the error then.
-	for range view.List(ctx, dir, KeysOnly(), Delimiter([]byte("/")), Limit(1)) {
+	for _, err := range view.List(ctx, dir, KeysOnly(), Delimiter([]byte("/")), Limit(1)) {
+		if err != nil {
+			return c // which looks up each key, and reports the error if it recurs
+		}
 	}
 	return view
 }
