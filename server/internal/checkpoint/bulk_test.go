@@ -5,6 +5,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -39,5 +40,23 @@ func TestBulkWritesTakeOneRequestForEachNewFile(t *testing.T) {
 		}
 		w.flush()
 		assert.LessOrEqual(w, requests.Load(), int64(files+1))
+	})
+}
+
+// A put's version is the index of its log entry, so the versions of two puts show what the first has cost.
+func TestLogEntriesOfAFileThatIsWrittenAlone(t *testing.T) {
+	withWaves(t, func(w *waveFixture) {
+		w.put("first")
+		w.flush()
+		const files = 20
+		var versions []uint64
+		for i := range files + 1 {
+			version, err := w.job.Put(w.ctx, fmt.Append(nil, "file-", i), []byte("contents"))
+			require.NoError(w, err)
+			versions = append(versions, version)
+			time.Sleep(3 * roundTrip)
+		}
+		// The entries are the put, its attempt and its finish. The leader also learns a few keys.
+		assert.InDelta(w, 3, float64(versions[files]-versions[0])/files, 0.2)
 	})
 }
