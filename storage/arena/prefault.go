@@ -17,6 +17,9 @@ const (
 	prefaultBytes = 8 << 30
 	// The threads take at most 1/prefaultCoreShare of the cores, because jobs may be running.
 	prefaultCoreShare = 4
+	// maxPreparedBytes limits the unused memory that PrepareObjects leaves in a namespace, since the objects
+	// may never arrive.
+	maxPreparedBytes = 128 << 20
 )
 
 // Prefault backs the memory that no namespace has yet with physical pages, and does so again for
@@ -68,6 +71,63 @@ func (a *Arena) addSpare(p *sparePool, workers *errgroup.Group) bool {
 		return nil
 	})
 	return true
+}
+
+// PrepareObjects faults in memory for objects of the given total size, which the caller is waiting for. Other
+// callers are waiting for ahead bytes and prepare the memory for those, so all of them work in parallel. It
+// evicts nothing, and does nothing if the arena is prefaulted or the namespace has run out of memory.
+func (n *Namespace) PrepareObjects(ahead, size int) {
+	limit := int(min(maxPreparedBytes, n.a.objectLimit()/8))
+	first := ahead / hugePage
+	end := min(ahead+size, limit) / hugePage
+	if n.a.cfg.Prefault || n.a.cfg.MaxRegionBytes < hugePage || first >= end {
+		return
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.mu.history != nil {
+		return
+	}
+	pages := n.untouchedLocked(end)
+	for len(pages) < end && !n.mu.tablesWaiting && n.growLocked(hugePage>>pageShift, objectsPerRegion) {
+		pages = n.untouchedLocked(end)
+	}
+	pages = pages[min(first, len(pages)):]
+	for _, p := range pages {
+		p.region.readers++
+	}
+	n.mu.Unlock()
+	for _, p := range pages {
+		p.region.mem.Populate(p.offset, hugePage)
+	}
+	n.mu.Lock()
+	for _, p := range pages {
+		p.region.readers--
+	}
+}
+
+// An untouchedPage is a free huge page that has never held an object.
+type untouchedPage struct {
+	region *region
+	offset uint64
+}
+
+// untouchedLocked returns up to limit untouched pages, in the order in which objects will fill them.
+func (n *Namespace) untouchedLocked(limit int) (pages []untouchedPage) {
+	for _, c := range n.mu.regions {
+		if c == nil || c.allocatable() < hugePage>>pageShift {
+			continue
+		}
+		for i, touched := range c.touched {
+			if len(pages) == limit {
+				return pages
+			}
+			if !touched && c.owner[i*hugePage>>pageShift] == nil {
+				pages = append(pages, untouchedPage{region: c, offset: uint64(i * hugePage)})
+			}
+		}
+	}
+	return pages
 }
 
 // A sparePool holds regions that have been faulted in but have never belonged to a namespace. They

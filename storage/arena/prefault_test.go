@@ -60,6 +60,33 @@ func TestPrefault(t *testing.T) {
 	})
 }
 
+func TestPrepareObjects(t *testing.T) {
+	const limit, share = 256<<20 + minStagingRegion, 32 << 20
+	r := newFixture(t, Config{
+		LimitBytes:     limit,
+		StagingBytes:   minStagingRegion,
+		MinRegionBytes: hugePage,
+		MaxRegionBytes: 2 * hugePage,
+	})
+	r.n.PrepareObjects(0, 100<<10)
+	require.LessOrEqual(t, r.n.registered.Load(), uint64(hugePage), "a small miss prepares nothing")
+
+	r.n.PrepareObjects(0, 8<<20)
+	r.n.PrepareObjects(8<<20, 8<<20)
+	prepared := r.n.registered.Load()
+	require.GreaterOrEqual(t, prepared, uint64(16<<20))
+	value := string(make([]byte, 100<<10))
+	for i := range 100 {
+		require.True(t, r.put(fmt.Sprint(i), value, uint64(i+1)))
+	}
+	require.Equal(t, prepared, r.n.registered.Load(), "the objects take the prepared memory")
+
+	for range 3 {
+		r.n.PrepareObjects(0, limit)
+	}
+	require.LessOrEqual(t, r.n.registered.Load(), prepared+share, "objects that never arrive take a bounded amount")
+}
+
 func TestPrefaultThreads(t *testing.T) {
 	require.Equal(t, 48, prefaultThreads(1<<40, 192))
 	require.Equal(t, 1, prefaultThreads(1<<40, 2))

@@ -219,12 +219,14 @@ func (s *Server) backingOf(ns *kvdv1.NamespaceInfo, req *kvdv1.FetchRequest) (*s
 	return st, st, nil
 }
 
-// expectSlots prepares slots for cache misses that total size bytes, plus those of other waiting
-// requests. It faults in the slots' pages, so that this cost overlaps with the wait for the origin.
-// Only nodes that prefault their arena have done that at startup. Call done when the misses have
-// been answered.
-func (st *store) expectSlots(memory *arena.Namespace, size int) (done func()) {
-	memory.PrepareSlots(int(st.awaitedBytes.Add(int64(size))))
+// expectMisses prepares memory for cache misses that total size bytes: the slots into which they are read,
+// beside those of other waiting requests, and their place in the cache. It faults in the pages, so that this
+// cost overlaps with the wait for the origin. Only nodes that prefault their arena have done that at startup.
+// Call done when the misses have been answered.
+func (st *store) expectMisses(memory *arena.Namespace, size int) (done func()) {
+	awaited := int(st.awaitedBytes.Add(int64(size)))
+	memory.PrepareSlots(awaited)
+	memory.PrepareObjects(awaited-size, size)
 	return func() { st.awaitedBytes.Add(-int64(size)) }
 }
 

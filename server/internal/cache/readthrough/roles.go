@@ -80,7 +80,7 @@ func serveAsOwner(f *fetch) error {
 			missedBytes += c.size
 		}
 		var done func()
-		f.withHeartbeats(func() { done = d.store.expectSlots(d.reply.memory, missedBytes) })
+		f.withHeartbeats(func() { done = d.store.expectMisses(d.reply.memory, missedBytes) })
 		defer done()
 	}
 	return f.finishLoad(l)
