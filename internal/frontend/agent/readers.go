@@ -62,6 +62,7 @@ func (c *conn) read(ctx context.Context) error {
 		block
 		Handle uint64
 		Offset int64
+		Until  int64 // the offset up to which the following requests will read, or zero
 	}
 	err := c.req.decodeArgs(&args)
 	mem, ok := c.buffers[c.req.slot].bytes(args.block)
@@ -73,6 +74,7 @@ func (c *conn) read(ctx context.Context) error {
 		c.resp.Result = "reopen"
 		return nil
 	}
+	r.Expect(args.Until)
 	_, err = r.ReadAtContext(ctx, mem, args.Offset)
 	if errors.Is(err, kvd.ErrChanged) {
 		return fmt.Errorf("%w; open the key again", err)

@@ -50,6 +50,11 @@ func (r *Reader) fetch(
 			}
 			if !resp.GetDone() {
 				waiting()
+				for _, p := range parts {
+					if p.onMiss != nil {
+						p.onMiss()
+					}
+				}
 			}
 			var addressed []*part
 			for _, result := range resp.GetResults() {

@@ -16,6 +16,9 @@ type Range struct {
 	// Only a Stream sets these.
 	access  access
 	purpose purpose
+	// onMiss, unless it is nil, is called whenever a node reports that it is still loading some of the bytes. The calls
+	// may be concurrent, and end before the read does.
+	onMiss func()
 }
 
 func (rg *Range) end() int64 { return rg.Offset + int64(len(rg.Dst)) }

@@ -31,6 +31,7 @@ type window struct {
 	behind      int64 // bytes that the reader has read to get to start, from which the size follows
 	forScan     bool  // the reader is a scan, and not a sample
 	leading     bool  // see interval.leading; set only for a scan
+	expected    bool  // the reader has announced that it will read up to stop, and is waiting for a miss
 }
 
 func (a *readAhead) empty() bool { return len(a.entries) == 0 }

@@ -105,6 +105,7 @@ func appendParts(parts []part, ranges []Range) []part {
 				dst:      dst[:span.Length],
 				access:   access,
 				purpose:  rg.purpose,
+				onMiss:   rg.onMiss,
 			})
 			if span.Length == len(rg.Dst) {
 				parts[len(parts)-1].checksum = rg.Checksum
@@ -194,6 +195,7 @@ type part struct {
 	checksum uint64 // see Range.Checksum; zero if the range has several parts
 	access   access
 	purpose  purpose
+	onMiss   func() // see Range.onMiss
 
 	// Where it is. Reader.place and Reader.chooseThrough set these.
 	key       []byte // of the chunk

@@ -84,6 +84,7 @@ type Stream struct {
 	coldUntil int64       // until ahead.clock gets here, bytes are expected to come from the origin
 	resetAt   int64       // ahead.clock at the latest reset; earlier reads do not count toward a window
 	maxSkip   int64       // see scanDetector.observe; from the latest read that went to the origin itself
+	expected  int64       // see Expect; zero once a read has begun
 	extra     int         // prefetches allowed in addition to RangeReader.Parallelism while cold
 	idle      *time.Timer // drops the read-ahead
 	activeAt  time.Time   // when idle was last postponed
@@ -117,6 +118,15 @@ func (s *Stream) Preload() bool {
 	s.ahead.insert(f)
 	s.idle = s.newIdleTimer()
 	return true
+}
+
+// Expect announces that the next read is the first part of a larger one, which continues up to end. If that part
+// has to wait for the origin, the stream fetches the rest meanwhile. Without the announcement, it would take the
+// part for a sample, and read ahead only after another round trip to the origin.
+func (s *Stream) Expect(end int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.expected = min(end, s.manifest.Size)
 }
 
 // ReadAt fills p with the bytes at off, which must all be within the value. If it fails, it returns
@@ -153,6 +163,7 @@ type streamRead struct {
 	access     access
 	seek       bool
 	prefetches []*prefetch // overlap it, and must be released
+	onMiss     func()      // see Range.onMiss
 }
 
 // begin starts a read of size bytes at off. The caller must call end.
@@ -163,6 +174,11 @@ func (s *Stream) begin(off int64, size int) streamRead {
 	end := off + int64(size)
 	p := s.recordLocked(off, end)
 	r := streamRead{off: off, access: s.accessOf(p, size), seek: p.seek}
+	if s.expected > end {
+		rest := window{start: end, stop: s.expected, behind: s.manifest.Size, expected: true}
+		r.onMiss = sync.OnceFunc(func() { s.extend(rest) })
+	}
+	s.expected = 0
 
 	// Sequential reads of less than a block go through a window, or each would fetch the block again.
 	buffered := !p.seek && size < layout.BlockSize && end < s.manifest.Size
@@ -268,7 +284,7 @@ func (s *Stream) fill(ctx context.Context, r streamRead, p []byte) (int, error) 
 	for _, f := range r.prefetches {
 		start := int(max(f.start-r.off, 0))
 		end := min(int(f.end-r.off), len(p))
-		if err := s.readDirect(ctx, p[n:start], r.off+int64(n), r.access); err != nil {
+		if err := s.readDirect(ctx, p[n:start], r.off+int64(n), r); err != nil {
 			return n, err
 		}
 		n = start
@@ -280,19 +296,20 @@ func (s *Stream) fill(ctx context.Context, r streamRead, p []byte) (int, error) 
 		}
 		n = end
 	}
-	if err := s.readDirect(ctx, p[n:], r.off+int64(n), r.access); err != nil {
+	if err := s.readDirect(ctx, p[n:], r.off+int64(n), r); err != nil {
 		return n, err
 	}
 	return len(p), nil
 }
 
-// readDirect fills p with the bytes at off, without a prefetch.
-func (s *Stream) readDirect(ctx context.Context, p []byte, off int64, kind access) error {
+// readDirect fills p with the bytes at off, which are a part of r, without a prefetch.
+func (s *Stream) readDirect(ctx context.Context, p []byte, off int64, r streamRead) error {
 	if len(p) == 0 {
 		return nil
 	}
 	began := time.Now()
-	result := s.reader.Read(ctx, []Range{{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p, access: kind}})[0]
+	rg := Range{Key: s.key, Manifest: s.manifest, Offset: off, Dst: p, access: r.access, onMiss: r.onMiss}
+	result := s.reader.Read(ctx, []Range{rg})[0]
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return result.Err // Unlike a timeout, this says nothing about the windows, which other reads may need.
 	}
@@ -482,6 +499,15 @@ func (s *Stream) observeLocked(result Result, waited bool) {
 	}
 }
 
+// extend is like extendLocked for a scan, but does nothing once the stream's context has ended.
+func (s *Stream) extend(w window) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ctx.Err() == nil {
+		s.extendLocked(w, accessScan)
+	}
+}
+
 // extendLocked starts prefetches until a window is covered or the budget is exhausted.
 func (s *Stream) extendLocked(w window, kind access) {
 	if s.ahead.empty() && w.start >= w.stop {
@@ -496,7 +522,7 @@ func (s *Stream) extendLocked(w window, kind access) {
 	growth := int64(warmGrowth)
 	limit := s.reader.Parallelism()
 	divisor := warmShare
-	if s.coldLocked() {
+	if s.coldLocked() || w.expected {
 		growth = coldGrowth
 		limit = s.coldLimitLocked(w)
 		divisor = 1
@@ -531,7 +557,7 @@ func (s *Stream) extendLocked(w window, kind access) {
 func (s *Stream) coldLimitLocked(w window) int {
 	limit := s.reader.Parallelism()
 	switch {
-	case w.leading:
+	case w.leading, w.expected:
 		return max(limit+s.extra, leadingPrefetches)
 	case w.forScan:
 		return limit + s.extra

@@ -65,6 +65,9 @@ func (f *fakeReader) Read(ctx context.Context, ranges []Range) []Result {
 	results := slices.Repeat([]Result{{Err: f.err, source: f.source}}, len(ranges))
 	delay := f.delay
 	f.mu.Unlock()
+	if results[0].source == fromOrigin && whole.onMiss != nil {
+		whole.onMiss()
+	}
 	assert.LessOrEqual(f.t, f.budget.Used(), f.budget.limit)
 	select {
 	case <-time.After(delay):
@@ -116,6 +119,26 @@ func (f *fakeReader) scan(s *Stream, from, to, step int) {
 		n, err := s.ReadAt(f.t.Context(), p, int64(off))
 		assert.NoError(f.t, err)
 		assert.True(f.t, bytes.Equal(streamValue()[off:][:len(p)], p[:n]), "wrong data at %d", off)
+	}
+}
+
+// The rest of an announced read is fetched together with its first part, but only if that is a miss.
+func TestExpect(t *testing.T) {
+	const from, to, step = mib, 21 * mib, 4 * mib
+	for source, atOnce := range map[source]int{fromOrigin: to - from, fromNodeMemory: step} {
+		withSource(t, 32*mib, func(t *testing.T, src *fakeReader) {
+			src.source = source
+			src.manifest.InOrigin = true
+			src.delay = time.Second
+			s := src.open()
+			s.Expect(to)
+			src.scan(s, from, from+step, step)
+			require.Equal(t, atOnce, src.fetched())
+
+			began := time.Now()
+			src.scan(s, from+step, to, step)
+			require.Equal(t, source == fromOrigin, time.Since(began) == 0, "whether the rest has already arrived")
+		})
 	}
 }
 

@@ -174,6 +174,14 @@ func (r *Reader) ReadAtContext(ctx context.Context, p []byte, off int64) (int, e
 	return r.readAt(ctx, p, off)
 }
 
+// Expect announces that the next read is the first part of a larger one, which continues up to end. It is a hint
+// for a caller whose buffer cannot hold all that it needs; see [chunk.Stream.Expect].
+func (r *Reader) Expect(end int64) {
+	if r.stream != nil {
+		r.stream.Expect(end)
+	}
+}
+
 // join returns a context that is done when ctx or the Reader's own is.
 func (r *Reader) join(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)

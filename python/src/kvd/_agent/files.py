@@ -102,6 +102,7 @@ class _RawReader(io.RawIOBase):
             size = min(len(target) - done, _READ_BLOCK)
             offset = self._position + done
             args = {"handle": self._handle, "offset": offset, "start": start, "size": size}
+            args["until"] = self._position + len(target)  # lets the agent fetch all misses at once
             connection.send(Op.READ, args=args, slot=slot)
             return memory[start : start + size]
 
