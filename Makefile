@@ -79,7 +79,7 @@ RACE_PKGS   ?= ./raft ./rdma/shm ./rdma/tcp ./client $(addprefix ./internal/sdk/
 	$(addprefix ./server/internal/,access/clientsession cache/readthrough cache/jobs grpcapi) \
 	$(addprefix ./server/internal/,kvstore/kv kvstore/snapshot) \
 	$(addprefix ./server/internal/,checkpoint/holder checkpoint/pieces state) \
-	./origin ./storage/piece ./storage/vlog \
+	./origin ./origin/direct ./origin/dirstore ./storage/piece ./storage/vlog \
 	./internal/frontend/... ./cmd/kvd-s3/...
 RACE_SKIP   ?= ^(TestSim|Example)
 RACE_LARGE  ?= $(addprefix ./server/internal/,cache checkpoint/writeback) \

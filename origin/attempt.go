@@ -23,7 +23,7 @@ const (
 	maxBackoff  = 750 * time.Millisecond
 )
 
-var errStalled = fmt.Errorf("%w: no response; check the network or mount between the node and the origin",
+var ErrStalled = fmt.Errorf("%w: no response; check the network or mount between the node and the origin",
 	ErrUnavailable)
 
 // An operation is a call of a driver.
@@ -171,7 +171,7 @@ func (op operation) run(ctx context.Context, onProgress func()) (timing, error) 
 	timeout := op.timeout.next()
 	start := time.Now()
 	w := &watchdog{timer: time.AfterFunc(timeout, cancel), timeout: timeout, onProgress: onProgress, advanced: start}
-	w.request = progressTimerOf(ctx)
+	w.request = ProgressTimerOf(ctx)
 	err := syncutil.Catch(func() error { return op.call(context.WithValue(attemptCtx, watchdogKey{}, w)) })
 	longestWait := w.stop()
 	if attemptCtx.Err() == nil && !IsFault(err) {
@@ -184,7 +184,7 @@ func (op operation) run(ctx context.Context, onProgress func()) (timing, error) 
 	case ctx.Err() != nil:
 		err = ctx.Err()
 	case attemptCtx.Err() != nil:
-		err = errStalled
+		err = ErrStalled
 		op.timeout.stalled(timeout)
 	}
 	took := timing{latency: time.Since(start), transferred: w.transferred}

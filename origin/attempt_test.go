@@ -127,7 +127,7 @@ func TestHungOrigin(t *testing.T) {
 			readers.Go(func() { assert.Equal(t, readTimeout, timeRead(t, o, "a", ErrUnavailable)) })
 		}
 		time.Sleep(hungAfter)
-		require.ErrorIs(t, o.Fault().Err, errStalled)
+		require.ErrorIs(t, o.Fault().Err, ErrStalled)
 		readers.Wait()
 		require.EqualValues(t, initialConcurrency, d.requests.Load())
 	})
@@ -321,4 +321,12 @@ func TestTransferTimeIsNotTakenForQueueing(t *testing.T) {
 		}
 		require.Equal(t, maxConcurrency, o.partitions.base.throttles[writeRequest].limit)
 	})
+}
+
+// open returns the origin at a path in the store.
+func open(t *testing.T, store Store, path string) *Origin {
+	o, err := Open([]Store{store}, store.URL+path, NewMemory(1<<20))
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, o.Close()) })
+	return o
 }

@@ -32,7 +32,7 @@ func (k changeKind) String() string { return [...]string{"a put", "a multipart u
 // So does a delete, because moves end with one, and few services enforce its condition.
 func (o *Origin) checkEnforced(ctx context.Context, kind changeKind, w Write) error {
 	relies := w.RequireCondition || (w.AtMostOnce && kind == completeChange)
-	if !relies || o.location.Bucket == "" || isHidden(w.Key) {
+	if !relies || o.location.Bucket == "" || IsHidden(w.Key) {
 		return nil
 	}
 	enforced, err := o.enforces(ctx, kind, dirPrefix(w.Key))
@@ -54,14 +54,14 @@ func (o *Origin) enforces(ctx context.Context, kind changeKind, dir string) (boo
 	if enforced, ok := o.enforced.Load(kind); ok {
 		return enforced.(bool), nil
 	}
-	probe := Write{Key: dir + newTempKey(), ID: rand.Text(), Approve: func(Object, string) error { return nil }}
+	probe := Write{Key: dir + NewTempKey(), ID: rand.Text(), Approve: func(Object, string) error { return nil }}
 	mayDelete, err := o.mayDelete(ctx, probe.Key)
 	if err != nil {
 		return false, err
 	}
 	if mayDelete {
 		defer func() { _ = o.delete(ctx, probe) }() // a probe that remains is hidden and empty
-		_, err = o.put(ctx, probe, inMemory())
+		_, err = o.put(ctx, probe, InMemory())
 	} else {
 		probe.Key = dir + markKey(probeMarkID)
 		err = o.putMark(ctx, dir, probeMarkID)
@@ -87,7 +87,7 @@ func (o *Origin) refusesChange(ctx context.Context, kind changeKind, key, versio
 	switch kind {
 	case putChange:
 		err = o.invisibleWrite(ctx, key, func(ctx context.Context) error {
-			_, err := o.putRequest(inMemory())(ctx, w)
+			_, err := o.putRequest(InMemory())(ctx, w)
 			return err
 		})
 	case completeChange:
@@ -109,7 +109,7 @@ func (o *Origin) refusesChange(ctx context.Context, kind changeKind, key, versio
 
 // uploadProbe writes a hidden object as an upload of one part, without inspecting its key.
 func (o *Origin) uploadProbe(ctx context.Context, w Write) error {
-	upload, err := o.createUpload(ctx, w)
+	upload, err := o.CreateAnyUpload(ctx, w)
 	if err != nil {
 		return err
 	}

@@ -11,26 +11,26 @@ import (
 // copyConcurrency is the number of parts of one object that are copied at a time.
 const copyConcurrency = 32
 
-// A sizedPart is a Part with its length in bytes.
-type sizedPart struct {
+// A SizedPart is a Part with its length in bytes.
+type SizedPart struct {
 	Part
-	size int64
+	Size int64
 }
 
-// copiesRanges reports whether a server-side copy is divided into parts. See [Writer].
-func (o *Origin) copiesRanges() bool {
+// CopiesRanges reports whether a server-side copy is divided into parts. See [Writer].
+func (o *Origin) CopiesRanges() bool {
 	_, assembles := o.driver.(Assembler)
 	return o.location.Bucket != "" && !assembles
 }
 
-// divideCopy returns the parts for a server-side copy of an object.
-func (o *Origin) divideCopy(size, partSize int64) (parts []*sizedPart) {
-	if !o.copiesRanges() {
+// DivideCopy returns the parts for a server-side copy of an object.
+func (o *Origin) DivideCopy(size, partSize int64) (parts []*SizedPart) {
+	if !o.CopiesRanges() {
 		partSize = size
 	}
 	for off := int64(0); off < size; off += partSize {
 		p := Part{Number: len(parts) + 1, Offset: off}
-		parts = append(parts, &sizedPart{p, min(partSize, size-off)})
+		parts = append(parts, &SizedPart{p, min(partSize, size-off)})
 	}
 	return parts
 }
@@ -38,8 +38,8 @@ func (o *Origin) divideCopy(size, partSize int64) (parts []*sizedPart) {
 // CopyParts fills an upload with a copy of source, an object in the origin that is not empty. It
 // returns [ErrChanged] if source.Version is no longer current.
 func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part, error) {
-	copies := o.divideCopy(source.Size, PartSize(source.Size))
-	if err := o.copyParts(ctx, u, source, copies); err != nil {
+	copies := o.DivideCopy(source.Size, PartSize(source.Size))
+	if err := o.CopySizedParts(ctx, u, source, copies); err != nil {
 		return nil, err
 	}
 	parts := make([]Part, len(copies))
@@ -49,9 +49,9 @@ func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part
 	return parts, nil
 }
 
-// copyParts fills parts with the bytes at the same offsets of source, and sets their tags. Each part is a
+// CopySizedParts fills parts with the bytes at the same offsets of source, and sets their tags. Each part is a
 // request with its own retries.
-func (o *Origin) copyParts(ctx context.Context, u Upload, source Object, parts []*sizedPart) error {
+func (o *Origin) CopySizedParts(ctx context.Context, u Upload, source Object, parts []*SizedPart) error {
 	if err := CheckKey(source.Key); err != nil {
 		return o.wrap("copy", source.Key, err)
 	}
@@ -70,13 +70,13 @@ func (o *Origin) copyParts(ctx context.Context, u Upload, source Object, parts [
 	return o.wrap("copy", source.Key, err)
 }
 
-func (o *Origin) copyPart(ctx context.Context, u Upload, source Object, p *sizedPart) error {
+func (o *Origin) copyPart(ctx context.Context, u Upload, source Object, p *SizedPart) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
-	r := Range{Key: source.Key, Version: source.Version, Offset: p.Offset, Length: p.size}
+	r := Range{Key: source.Key, Version: source.Version, Offset: p.Offset, Length: p.Size}
 	return o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
-		watchdogOf(ctx).transferred = p.size
+		watchdogOf(ctx).transferred = p.Size
 		p.Tag, err = o.driver.CopyPart(ctx, u, p.Part, r)
 		return err
 	})

@@ -124,7 +124,7 @@ func (o *Origin) entries(ctx context.Context, prefix string, pages pageSeq) iter
 // checkEntry sets the Err of a listed object, and reports whether it belongs in the listing. An invalid name
 // does not if it has only directory markers, because then no data is missed.
 func (o *Origin) checkEntry(ctx context.Context, obj Object) (_ Object, belongs bool, err error) {
-	if isHidden(obj.Key) {
+	if IsHidden(obj.Key) {
 		return Object{}, false, nil
 	}
 	if obj.Err == nil {
@@ -166,7 +166,7 @@ func (o *Origin) pages(ctx context.Context, q Query) pageSeq {
 				yield(nil, err)
 				return
 			}
-			progressTimerOf(ctx).restart()
+			ProgressTimerOf(ctx).Restart()
 			if page.Unsorted {
 				o.order.Store(orderArbitrary)
 			}

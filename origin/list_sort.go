@@ -146,7 +146,7 @@ func sortListing(prefix string, pages pageSeq, runSize int) (_ *Listing, err err
 		}
 		if len(runs) == 0 {
 			// A container may have no directory that it can write. The runs then stay in memory.
-			l.file, _ = createSpoolFile(os.TempDir())
+			l.file, _ = CreateSpoolFile(os.TempDir())
 		}
 		run, err := l.addRun(objectsIn(sortByKey(unsorted)))
 		if err != nil {
@@ -280,4 +280,17 @@ func merge(runs []objectSeq) objectSeq {
 			right, rightErr, more = nextRight()
 		}
 	}
+}
+
+// CreateSpoolFile returns a file that is already unlinked, so that a crash leaves nothing to clean up.
+func CreateSpoolFile(dir string) (*os.File, error) {
+	f, err := os.CreateTemp(dir, "kvd-spool-")
+	if err != nil {
+		return nil, err
+	}
+	if err := os.Remove(f.Name()); err != nil {
+		_ = f.Close()
+		return nil, err
+	}
+	return f, nil
 }

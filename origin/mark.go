@@ -82,7 +82,7 @@ func (o *Origin) putMark(ctx context.Context, dir, id string) error {
 	if errors.Is(err, ErrChanged) {
 		// The mark exists, but the store has called the request invalid, and may do so for every write.
 		replace := Write{Key: dir + markKey(id), ID: rand.Text(), Approve: func(Object, string) error { return nil }}
-		_, err = o.put(ctx, replace, inMemory([]byte(markContents)))
+		_, err = o.put(ctx, replace, InMemory([]byte(markContents)))
 	}
 	return err
 }

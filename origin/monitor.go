@@ -41,8 +41,8 @@ func (o *Origin) TimedOut(err error) bool {
 	m := o.monitor
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	refusing := m.failure != nil && !errors.Is(m.failure, errStalled)
-	return !refusing && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, errStalled))
+	refusing := m.failure != nil && !errors.Is(m.failure, ErrStalled)
+	return !refusing && (errors.Is(err, context.DeadlineExceeded) || errors.Is(err, ErrStalled))
 }
 
 // A monitor tracks whether an origin answers. During an outage, requests fail without being sent, so
@@ -87,7 +87,7 @@ func (m *monitor) fault() *Fault {
 	case m.failure != nil && silence >= outageAfter:
 		return &Fault{m.failure, silence}
 	case m.inFlight > 0 && silence >= hungAfter:
-		return &Fault{errStalled, silence}
+		return &Fault{ErrStalled, silence}
 	}
 	return m.losses.fault(time.Now())
 }
@@ -164,7 +164,7 @@ func (m *monitor) end(err error, probe operation) (recovered bool) {
 		m.losses.record(nil, time.Now())
 	case m.failure == nil && time.Since(m.silentSince) >= time.Second:
 		// Callers with short deadlines never see an attempt time out. Let a probe find out.
-		m.failLocked(errStalled, probe)
+		m.failLocked(ErrStalled, probe)
 	}
 	recovered = m.recovered
 	m.recovered = false

@@ -14,10 +14,10 @@
 //
 // Writes (write.go) are conditional, and tell the caller when their outcome is unknown.
 //
-// An Origin does not wait out an outage, because only the caller can turn to another node. A [Direct],
-// which serves a client that has no cluster, does (direct.go).
+// An Origin does not wait out an outage, because only the caller can turn to another node. Package direct,
+// which serves a client that has no cluster, does.
 //
-// This package has the driver for directories. The drivers for object stores are in package cloud,
+// The driver for directories is in package dirstore. Those for object stores are in package cloud,
 // so that the users of the SDK do not link their libraries.
 //
 // This package is not public: it may change in any release.
@@ -299,7 +299,7 @@ func (o *Origin) samples(ctx context.Context, dir string) iter.Seq2[Object, erro
 			entries := 0
 			for obj, err := range o.Scan(ctx, prefix, true) {
 				switch {
-				case err != nil && depth == 0 && !errors.Is(err, errEmptyDir):
+				case err != nil && depth == 0 && !errors.Is(err, ErrEmptyDir):
 					yield(Object{}, err)
 					return
 				case err != nil || obj.Err != nil:

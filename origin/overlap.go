@@ -44,10 +44,10 @@ func (o *Origin) Contains(ctx context.Context, probe ProbeObject) (bool, error) 
 // realPath returns the origin's path in its bucket or file system, without symbolic links. It is empty or ends in
 // a slash, and does not start with one.
 func (o *Origin) realPath(ctx context.Context) (string, error) {
-	d, isDir := o.driver.(*dirDriver)
+	d, isDir := o.driver.(FileSystem)
 	if !isDir {
 		return o.location.Prefix, nil
 	}
-	dir, err := call(ctx, d, func() (string, error) { return evalExisting(d.dir()), nil })
+	dir, err := d.RealPath(ctx)
 	return strings.TrimLeft(dir+"/", "/"), o.wrap("stat", "", err)
 }

@@ -54,14 +54,14 @@ func (s PartSource) payload(ctx context.Context) *Payload {
 	return p
 }
 
-// A content makes the Payload for each attempt at a request.
-type content func(context.Context) *Payload
+// A Content makes the Payload for each attempt at a request.
+type Content func(context.Context) *Payload
 
-func inMemory(segments ...[]byte) content {
+func InMemory(segments ...[]byte) Content {
 	return func(ctx context.Context) *Payload { return newPayload(ctx, segments...) }
 }
 
-func loadedBy(size int64, load Loader) content {
+func LoadedBy(size int64, load Loader) Content {
 	return func(ctx context.Context) *Payload { return newStreamedPayload(ctx, size, load) }
 }
 
@@ -71,7 +71,7 @@ type loadFailure struct{ error }
 func (f loadFailure) Unwrap() error { return f.error }
 
 // lend calls send with the Payload of one attempt, and returns the store's receipt.
-func (c content) lend(ctx context.Context, send func(context.Context, *Payload) (string, error)) (string, error) {
+func (c Content) lend(ctx context.Context, send func(context.Context, *Payload) (string, error)) (string, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	payload := c(ctx)
 	defer payload.revoke()
@@ -210,7 +210,7 @@ func (p *Payload) ReadAt(b []byte, off int64) (int, error) {
 	if p.revoked {
 		return 0, context.Canceled
 	}
-	if err := expired(p.ctx); err != nil {
+	if err := Expired(p.ctx); err != nil {
 		return 0, err
 	}
 	p.progress()

@@ -26,9 +26,9 @@ func (o *Origin) mayDelete(ctx context.Context, key string) (bool, error) {
 	return !errors.Is(err, ErrDenied), nil
 }
 
-// probeWithoutDelete verifies that objects can be written, if the probe object at key could not be
+// ProbeWithoutDelete verifies that objects can be written, if the probe object at key could not be
 // deleted. It reports whether that was so.
-func (o *Origin) probeWithoutDelete(ctx context.Context, key string) (probed bool, err error) {
+func (o *Origin) ProbeWithoutDelete(ctx context.Context, key string) (probed bool, err error) {
 	mayDelete, err := o.mayDelete(ctx, key)
 	if err != nil || mayDelete {
 		return false, o.wrap("write", key, err)

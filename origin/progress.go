@@ -19,15 +19,15 @@ type progressTimer struct {
 
 type progressTimerKey struct{}
 
-// withProgressTimer returns a context that the timer cancels. The caller must close the timer.
-func withProgressTimer(ctx context.Context, timeout time.Duration) (context.Context, *progressTimer) {
+// WithProgressTimer returns a context that the timer cancels. The caller must close the timer.
+func WithProgressTimer(ctx context.Context, timeout time.Duration) (context.Context, *progressTimer) {
 	ctx, cancel := context.WithCancel(ctx)
 	t := &progressTimer{timer: time.AfterFunc(timeout, cancel), timeout: timeout, cancel: cancel}
 	return context.WithValue(ctx, progressTimerKey{}, t), t
 }
 
-// progressTimerOf returns the timer of a context, or nil.
-func progressTimerOf(ctx context.Context) *progressTimer {
+// ProgressTimerOf returns the timer of a context, or nil.
+func ProgressTimerOf(ctx context.Context) *progressTimer {
 	t, _ := ctx.Value(progressTimerKey{}).(*progressTimer)
 	return t
 }
@@ -40,18 +40,18 @@ func (t *progressTimer) reach(n int64) {
 	}
 }
 
-// restart starts the timeout afresh, as for a new request. Later attempts need not get further than
+// Restart starts the timeout afresh, as for a new request. Later attempts need not get further than
 // the earlier ones did.
-func (t *progressTimer) restart() {
+func (t *progressTimer) Restart() {
 	if t != nil {
 		t.furthest.Store(0)
 		t.timer.Reset(t.timeout)
 	}
 }
 
-func (t *progressTimer) stop() { t.timer.Stop() }
+func (t *progressTimer) Stop() { t.timer.Stop() }
 
-func (t *progressTimer) close() {
-	t.stop()
+func (t *progressTimer) Close() {
+	t.Stop()
 	t.cancel()
 }

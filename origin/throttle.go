@@ -109,7 +109,7 @@ func (t *throttle) release(sent time.Time, err error, took timing) {
 	now := time.Now()
 	refused := errors.Is(err, ErrOverloaded)
 	switch {
-	case refused || errors.Is(err, errStalled):
+	case refused || errors.Is(err, ErrStalled):
 		// The requests that were already in flight at the last cut do not show its effect.
 		if !sent.Before(t.cut) {
 			t.limit = max(t.limit/2, minConcurrency)

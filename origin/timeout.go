@@ -58,12 +58,12 @@ func (e *timeoutEstimator) start(usual time.Duration) *requestTimeout {
 // its parts, because a store may join those in silence, and start over in each attempt.
 func (e *timeoutEstimator) startCompletion(parts []Part) *requestTimeout {
 	t := e.start(writeTimeout)
-	t.least += completionTime(parts)
+	t.least += CompletionTime(parts)
 	return t
 }
 
-// completionTime returns how much longer than another write the completion of an upload may take.
-func completionTime(parts []Part) time.Duration { return time.Duration(len(parts)) * partTimeout }
+// CompletionTime returns how much longer than another write the completion of an upload may take.
+func CompletionTime(parts []Part) time.Duration { return time.Duration(len(parts)) * partTimeout }
 
 // startProbe returns the timeout of a monitor's probes. Those overlap, so none is delayed by a lost one,
 // and they can wait long enough to learn that the store is only slow.

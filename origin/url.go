@@ -12,8 +12,6 @@ import (
 // Schemes lists the schemes that the canonical URL of a store can have.
 var Schemes = []string{"az", "file", "gs", "hf", "s3"}
 
-func dirURL(dir string) string { return "file://" + strings.TrimSuffix(path.Clean(dir), "/") + "/" }
-
 // storeOf returns the narrowest store that contains a canonical URL, and the URL's path in it. The store
 // is zero if there is none.
 func storeOf(stores []Store, url string) (best Store, inside string) {
@@ -68,13 +66,13 @@ func FollowLinks(stores []Store, canonical string) string {
 	if !isDir {
 		return canonical
 	}
-	target := dirURL(evalExisting(filepath.Clean(dir)))
+	target := DirURL(EvalExisting(filepath.Clean(dir)))
 	for _, s := range stores {
 		if !strings.HasPrefix(canonical, s.URL) {
 			continue
 		}
 		// The store keeps its spelling, which is that of its namespaces.
-		root := dirURL(evalExisting(filepath.Clean(strings.TrimPrefix(s.URL, "file://"))))
+		root := DirURL(EvalExisting(filepath.Clean(strings.TrimPrefix(s.URL, "file://"))))
 		if inside, ok := strings.CutPrefix(target, root); ok {
 			return s.URL + inside
 		}
@@ -82,8 +80,8 @@ func FollowLinks(stores []Store, canonical string) string {
 	return canonical
 }
 
-// evalExisting is like filepath.EvalSymlinks, but keeps the elements that it cannot evaluate.
-func evalExisting(dir string) string {
+// EvalExisting is like filepath.EvalSymlinks, but keeps the elements that it cannot evaluate.
+func EvalExisting(dir string) string {
 	if target, err := filepath.EvalSymlinks(dir); err == nil {
 		return target
 	}
@@ -91,5 +89,7 @@ func evalExisting(dir string) string {
 	if parent == dir {
 		return dir
 	}
-	return filepath.Join(evalExisting(parent), filepath.Base(dir))
+	return filepath.Join(EvalExisting(parent), filepath.Base(dir))
 }
+
+func DirURL(dir string) string { return "file://" + strings.TrimSuffix(path.Clean(dir), "/") + "/" }

@@ -73,15 +73,15 @@ type Write struct {
 	// has, whose Version is empty if that is nothing, and the ID of the write that made it. If it returns
 	// nil, the request is conditional on that version. Otherwise the write fails with its error.
 	Approve func(current Object, writeID string) error
-	// AtMostOnce keeps a [Direct] from repeating a request that may have taken effect, if the key has
+	// AtMostOnce keeps a direct.Direct from repeating a request that may have taken effect, if the key has
 	// changed since.
 	AtMostOnce bool
-	// NoSpan keeps a [Direct] from recording the write as concurrent with any other.
+	// NoSpan keeps a direct.Direct from recording the write as concurrent with any other.
 	NoSpan bool
-	// OrderedByCommit means that the write must follow all that have returned before its commit. A [Direct] must
+	// OrderedByCommit means that the write must follow all that have returned before its commit. A direct.Direct must
 	// choose the span of a multipart upload before it knows those, so such an upload gets none.
 	OrderedByCommit bool
-	// Began, if set, is the result of [Direct.Acknowledged] when the bulk operation of this write began. Without
+	// Began, if set, is the result of direct.Direct.Acknowledged when the bulk operation of this write began. Without
 	// it, the write begins when it is committed, or when its multipart upload is created.
 	Began uint64
 	// Source is the key that the object is a copy of, if any. A directory gives a new file the permissions
@@ -104,13 +104,13 @@ type Write struct {
 	// that kvd had to delete them. A bucket with soft delete goes on charging for those.
 	PartsDeleted func()
 
-	// retryUncertain makes the Origin go on after ErrUncertain, for a caller that does not track late
+	// RetryUncertain makes the Origin go on after ErrUncertain, for a caller that does not track late
 	// requests. Approve then decides whether another request is safe.
-	retryUncertain bool
-	// replacesAny means that the caller has set no condition, so a role that may not read can make the write.
-	replacesAny bool
-	attempted   func(error) // if set, takes the outcome of each request that can change the key
-	index       uint64      // in the directLog; zero for a write without a span
+	RetryUncertain bool
+	// ReplacesAny means that the caller has set no condition, so a role that may not read can make the write.
+	ReplacesAny bool
+	Attempted   func(error) // if set, takes the outcome of each request that can change the key
+	Index       uint64      // in the log of a direct.Direct; zero for a write without a span
 }
 
 // An Inspection is an earlier result of [Origin.Inspect]. In a series of deletes, it lets each key be inspected
@@ -187,15 +187,15 @@ const (
 	UploadDir = layout.UploadDir
 
 	// The limit of S3, which is the lowest.
-	maxParts = 10000
+	MaxParts = 10000
 )
 
-func isHidden(key string) bool {
-	return isTemp(key) || inDir(key, UploadDir) || inDir(key, MarkDir)
+func IsHidden(key string) bool {
+	return IsTemp(key) || inDir(key, UploadDir) || inDir(key, MarkDir)
 }
 
-// isTemp reports whether key names a temporary object of a [Direct].
-func isTemp(key string) bool {
+// IsTemp reports whether key names a temporary object of a direct.Direct.
+func IsTemp(key string) bool {
 	return strings.HasPrefix(key[strings.LastIndexByte(key, '/')+1:], layout.TempPrefix)
 }
 
@@ -217,7 +217,7 @@ func CheckWriteKey(key string) error {
 // Upload queues record the parts that they have sent by number, so the result is part of kvd's format.
 func PartSize(objectSize int64) int64 {
 	const mib = 1 << 20
-	return max(8, (objectSize+maxParts*mib-1)/(maxParts*mib)) * mib
+	return max(8, (objectSize+MaxParts*mib-1)/(MaxParts*mib)) * mib
 }
 
 // OpenWritable is like Open, for an origin that kvd also writes. Such an origin may have no objects.
@@ -245,7 +245,7 @@ func (o *Origin) CheckWritable(ctx context.Context) error {
 // ProbeWrite writes a hidden object, and deletes it if it may. Unlike CheckWritable, it fails if the
 // origin's directory is missing.
 func (o *Origin) ProbeWrite(ctx context.Context) error {
-	probed, err := o.probeWithoutDelete(ctx, o.probeKey(rand.Text()))
+	probed, err := o.ProbeWithoutDelete(ctx, o.probeKey(rand.Text()))
 	if probed || err != nil {
 		return err
 	}
@@ -257,7 +257,7 @@ func (o *Origin) probeKey(id string) string { return o.markedDir("") + UploadDir
 // WithProbeObject writes a hidden object, calls f, and deletes the object if it may.
 func (o *Origin) WithProbeObject(ctx context.Context, f func(ProbeObject) error) error {
 	id := rand.Text()
-	probe, err := o.put(ctx, Write{Key: o.probeKey(id), ID: id}, inMemory([]byte(id)))
+	probe, err := o.put(ctx, Write{Key: o.probeKey(id), ID: id}, InMemory([]byte(id)))
 	if err != nil {
 		return fmt.Errorf("%s: write a test object: %w", o.url, err)
 	}
@@ -294,11 +294,10 @@ func (o *Origin) Put(ctx context.Context, w Write, data []byte) (Object, error) 
 	if err := CheckWriteKey(strings.TrimSuffix(w.Key, "/")); err != nil {
 		return Object{}, o.wrap("write", w.Key, err)
 	}
-	obj, err := o.put(ctx, w, inMemory(data))
-	return obj, o.wrap("write", w.Key, err)
+	return o.PutContent(ctx, w, InMemory(data))
 }
 
-func (o *Origin) put(ctx context.Context, w Write, data content) (Object, error) {
+func (o *Origin) put(ctx context.Context, w Write, data Content) (Object, error) {
 	return o.publish(ctx, change{
 		Write:        w,
 		timeout:      o.writeTimeouts.start(writeTimeout),
@@ -308,7 +307,7 @@ func (o *Origin) put(ctx context.Context, w Write, data content) (Object, error)
 	})
 }
 
-func (o *Origin) putRequest(data content) func(context.Context, Write) (string, error) {
+func (o *Origin) putRequest(data Content) func(context.Context, Write) (string, error) {
 	return func(ctx context.Context, w Write) (string, error) {
 		return data.lend(ctx, func(ctx context.Context, payload *Payload) (string, error) {
 			return o.driver.Put(ctx, w, payload)
@@ -448,7 +447,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 	var refusals refusalCounter
 	attempt := func() error {
 		current, writeID, err := inspect()
-		unconditional := c.replacesAny && errors.Is(err, ErrDenied)
+		unconditional := c.ReplacesAny && errors.Is(err, ErrDenied)
 		if err != nil && !errors.Is(err, ErrNotFound) && !unconditional {
 			return err
 		}
@@ -459,7 +458,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		if err := c.approve(current, writeID); err != nil {
 			return err
 		}
-		if fence := o.fenceOf(ctx); fence != nil && !isHidden(c.Key) {
+		if fence := o.FenceOf(ctx); fence != nil && !IsHidden(c.Key) {
 			if err := fence(ctx); err != nil {
 				return err
 			}
@@ -469,8 +468,8 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		request.Replaces = current.Version
 		request.Unconditional = unconditional
 		result.Version, err = o.send(ctx, request)
-		if c.attempted != nil {
-			c.attempted(err)
+		if c.Attempted != nil {
+			c.Attempted(err)
 		}
 		if c.kind == completeChange && refusals.add(current.Version, err) >= minAttempts {
 			err = errUploadRefused
@@ -482,7 +481,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 		// An earlier request may have ended the upload, although its object is not visible yet.
 		mayBeCompleted := errors.Is(err, ErrNoUpload) && time.Now().Before(pendingUntil)
 		// A late request does no harm to a hidden object, whose key is never used again.
-		if (uncertain || mayBeCompleted) && (c.retryUncertain || isHidden(c.Key)) {
+		if (uncertain || mayBeCompleted) && (c.RetryUncertain || IsHidden(c.Key)) {
 			return repeatable{err}
 		}
 		return err
@@ -497,7 +496,7 @@ func (o *Origin) publish(ctx context.Context, c change) (Object, error) {
 func (o *Origin) send(ctx context.Context, c change) (version string, err error) {
 	sent := false
 	err = o.attemptWrite(ctx, c.Key, operation{timeout: c.timeout, call: func(ctx context.Context) (err error) {
-		if err := expired(ctx); err != nil {
+		if err := Expired(ctx); err != nil {
 			return err
 		}
 		sent = true
@@ -518,9 +517,9 @@ func (o *Origin) send(ctx context.Context, c change) (version string, err error)
 	return "", err
 }
 
-// expired is like ctx.Err, but reads the clock. A process that resumes after a pause runs for a moment
+// Expired is like ctx.Err, but reads the clock. A process that resumes after a pause runs for a moment
 // before its timers fire, and must not use that moment to send a write that is overdue.
-func expired(ctx context.Context) error {
+func Expired(ctx context.Context) error {
 	if deadline, ok := ctx.Deadline(); ok && !time.Now().Before(deadline) {
 		return context.DeadlineExceeded
 	}
@@ -550,7 +549,7 @@ func (o *Origin) invisibleWrite(ctx context.Context, key string, call func(conte
 	if err := o.checkMark(ctx, key); err != nil {
 		return err
 	}
-	defer progressTimerOf(ctx).restart()
+	defer ProgressTimerOf(ctx).Restart()
 	op := o.writeOperation(call)
 	attempt := func() error { return o.attemptWrite(ctx, key, op) }
 	return repeat(ctx, attempt, o.monitor.inOutage)
@@ -562,10 +561,11 @@ func (o *Origin) CreateUpload(ctx context.Context, w Write) (Upload, error) {
 	if err := CheckWriteKey(w.Key); err != nil {
 		return Upload{}, o.wrap("upload", w.Key, err)
 	}
-	return o.createUpload(ctx, w)
+	return o.CreateAnyUpload(ctx, w)
 }
 
-func (o *Origin) createUpload(ctx context.Context, w Write) (Upload, error) {
+// CreateAnyUpload is like CreateUpload, but also accepts a hidden key.
+func (o *Origin) CreateAnyUpload(ctx context.Context, w Write) (Upload, error) {
 	u := Upload{Key: w.Key}
 	w.TempDir = o.markedDir(w.Key)
 	err := o.invisibleWrite(ctx, u.Key, func(ctx context.Context) (err error) {
@@ -578,10 +578,11 @@ func (o *Origin) createUpload(ctx context.Context, w Write) (Upload, error) {
 // PutPart uploads the concatenation of some segments as a part, and returns p with its Tag. A part can
 // be uploaded again with the same bytes. All parts but the last must have at least 5 MiB.
 func (o *Origin) PutPart(ctx context.Context, u Upload, p Part, segments ...[]byte) (Part, error) {
-	return o.putPart(ctx, u, p, inMemory(segments...))
+	return o.PutPartContent(ctx, u, p, InMemory(segments...))
 }
 
-func (o *Origin) putPart(ctx context.Context, u Upload, p Part, data content) (Part, error) {
+// PutPartContent is like PutPart for bytes that need not be in memory.
+func (o *Origin) PutPartContent(ctx context.Context, u Upload, p Part, data Content) (Part, error) {
 	send := func(ctx context.Context, payload *Payload) (string, error) {
 		return o.driver.PutPart(ctx, u, p, payload)
 	}
@@ -612,7 +613,7 @@ func (o *Origin) PutPartFrom(ctx context.Context, u Upload, p Part, source PartS
 	}
 	defer release()
 	if source.CRC32 != nil || !source.fitsInMemory() {
-		return o.putPart(ctx, u, p, source.payload)
+		return o.PutPartContent(ctx, u, p, source.payload)
 	}
 	segments, free, err := source.Load(ctx, 0, source.Size)
 	if err != nil {
@@ -630,3 +631,5 @@ func (o *Origin) Abort(ctx context.Context, u Upload) error {
 	}
 	return o.wrap("abort the upload of", u.Key, err)
 }
+
+func NewTempKey() string { return layout.TempPrefix + rand.Text() }

@@ -12,10 +12,10 @@ import (
 // A direct write is one that a client sends to the origin itself, without a cluster. Its ID joins
 // directPrefix, a random writer ID that identifies the process, and the write time in Unix
 // nanoseconds. A multipart upload needs its ID when it begins, which may be long before it is
-// committed, so its ID also has startSuffix. The writer ID may end in a span (direct_spans.go).
+// committed, so its ID also has StartSuffix. The writer ID may end in a span (writespan.go).
 const (
 	directPrefix = "direct-"
-	startSuffix  = "-start"
+	StartSuffix  = "-start"
 )
 
 var directWriter struct {
@@ -44,7 +44,7 @@ func newDirectWriteID(span string) string {
 // It reports false for any other ID.
 func DirectWriteTime(writeID string) (time.Time, bool) {
 	fields, isDirect := strings.CutPrefix(writeID, directPrefix)
-	_, digits, _ := strings.Cut(strings.TrimSuffix(fields, startSuffix), "-")
+	_, digits, _ := strings.Cut(strings.TrimSuffix(fields, StartSuffix), "-")
 	nanos, err := strconv.ParseInt(digits, 10, 64)
 	if !isDirect || err != nil {
 		return time.Time{}, false
@@ -56,7 +56,7 @@ func DirectWriteTime(writeID string) (time.Time, bool) {
 // other direct write takes its time when it is committed.
 func HasStartTime(writeID string) bool {
 	_, isDirect := DirectWriteTime(writeID)
-	return isDirect && strings.HasSuffix(writeID, startSuffix)
+	return isDirect && strings.HasSuffix(writeID, StartSuffix)
 }
 
 // A ClusterWriteID is the [Write.ID] of a write that a cluster has uploaded.

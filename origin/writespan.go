@@ -11,7 +11,7 @@ import (
 //
 // A cluster uses the log of its upload queue, and appends the span to the ID. Builds that do not know of spans
 // ignore it when they parse the ID, but do not recognize the object as the result of a write that they have
-// queued. A [Direct] numbers its own writes (see directLog).
+// queued. A direct.Direct numbers its own writes (see directLog).
 type WriteSpan struct {
 	// Log identifies the log. Only the spans of one log can be compared.
 	Log uint64
@@ -57,4 +57,29 @@ func SameWrite(a, b string) bool {
 	a, _, _ = strings.Cut(a, spanSeparator)
 	b, _, _ = strings.Cut(b, spanSeparator)
 	return a != "" && a == b
+}
+
+// directSpanFormat has Log, Began, Committed and the checksum of the object's URL. It must have no hyphen, because
+// the first one ends the writer's part of an ID.
+const (
+	directSpanSeparator = "."
+	directSpanFormat    = "%x.%x.%x.%x"
+)
+
+// NewDirectSpanID is like [NewDirectWriteID] for a write to url that has a span.
+func NewDirectSpanID(span WriteSpan, url string) string {
+	encoded := fmt.Sprintf(directSpanFormat, span.Log, span.Began, span.Committed, urlChecksum(url))
+	return newDirectWriteID(directSpanSeparator + encoded)
+}
+
+// parseDirectSpan is like [ParseWriteSpan] for the ID of a direct write.
+func parseDirectSpan(writeID, url string) (WriteSpan, bool) {
+	_, encoded, _ := strings.Cut(writeID, directSpanSeparator)
+	var span WriteSpan
+	var checksum uint32
+	_, err := fmt.Sscanf(encoded, directSpanFormat, &span.Log, &span.Began, &span.Committed, &checksum)
+	if err != nil || checksum != urlChecksum(url) {
+		return WriteSpan{}, false
+	}
+	return span, true
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 )
@@ -24,7 +24,7 @@ func TestNodeFilesArePrivate(t *testing.T) {
 			cfg.FS = nil
 			cfg.DataDir = data
 			cfg.WriteDirs = []string{writes}
-			cfg.Stores = append(cfg.Stores, origin.DirStore(state))
+			cfg.Stores = append(cfg.Stores, dirstore.New(state))
 			cfg.State = "file://" + state + "/state/"
 		})
 		_, err := w.Runs.Put(w.Ctx, []byte("model"), make([]byte, 2<<20))

@@ -24,7 +24,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -68,7 +68,7 @@ func start(dirs []string) (*Cluster, error) {
 		LogRetainBytes: 4 << 20,
 	}
 	for _, dir := range dirs {
-		cfg.Stores = append(cfg.Stores, origin.DirStore(dir))
+		cfg.Stores = append(cfg.Stores, dirstore.New(dir))
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()

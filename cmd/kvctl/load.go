@@ -19,7 +19,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 )
 
 func newLoad(s *settings) *cobra.Command {
@@ -99,7 +99,7 @@ func (l *loader) loadDir(dir string) error {
 	for _, f := range files {
 		key := l.prefix + f.name
 		err := l.start(key, f.size, func() error {
-			return origin.RepeatUpload(func() error { return l.storeFile(key, dir+"/"+f.name, f.size) })
+			return direct.RepeatUpload(func() error { return l.storeFile(key, dir+"/"+f.name, f.size) })
 		})
 		if err != nil {
 			return err
@@ -253,7 +253,7 @@ func (l *loader) copyValue(key, target string) (size int64, err error) {
 	}
 	defer func() { _ = r.Close() }()
 	size = r.Size()
-	return size, origin.RepeatUpload(func() error { return l.storeMember(key, io.NewSectionReader(r, 0, size), size) })
+	return size, direct.RepeatUpload(func() error { return l.storeMember(key, io.NewSectionReader(r, 0, size), size) })
 }
 
 // storeMember stores a member of a tar archive by calling l.store. It also records whether later

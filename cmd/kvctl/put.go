@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 )
 
 func newPut(s *settings) *cobra.Command {
@@ -123,7 +123,7 @@ func (in input) upload(write func() error) error {
 		return write()
 	}
 	wasRead := false
-	return origin.RepeatUpload(func() error {
+	return direct.RepeatUpload(func() error {
 		if wasRead {
 			if _, err := in.file.Seek(0, io.SeekStart); err != nil {
 				return err

@@ -26,6 +26,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/objecturl"
 	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 )
 
 // A scheme is a provider of stores. Both functions take the parameters of a URL.
@@ -112,10 +113,10 @@ func (a Access) NewStore(rawURL string) (origin.Store, error) {
 		return origin.Store{}, err
 	}
 	if u.Scheme == "file" && u.Query != "" {
-		return origin.StrictDirStore(u.Path + "/"), nil
+		return dirstore.NewStrict(u.Path + "/"), nil
 	}
 	if u.Scheme == "file" {
-		return origin.DirStore(u.Path + "/"), nil
+		return dirstore.New(u.Path + "/"), nil
 	}
 	normal, query, err := normalize(u)
 	if err != nil {

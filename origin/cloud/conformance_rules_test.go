@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -47,7 +48,7 @@ func testStorageClass(t *testing.T, f fixture) {
 		check(key, data, class != "")
 	}
 
-	s := d.Create(ctx, write("saved", f.otherClass), origin.StreamOptions{})
+	s := d.Create(ctx, write("saved", f.otherClass), direct.StreamOptions{})
 	defer s.Abort()
 	require.NoError(t, s.CopyRange(d.Open(saved), 0, saved.Size))
 	_, err := s.Write([]byte(content))

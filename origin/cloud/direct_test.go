@@ -20,18 +20,19 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/s3test"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
-func openDirect(t *testing.T, url string, timeout time.Duration) *origin.Direct {
+func openDirect(t *testing.T, url string, timeout time.Duration) *direct.Direct {
 	return openRewriting(t, url, timeout, 0)
 }
 
-func openRewriting(t *testing.T, url string, timeout time.Duration, rewriteSize int64) *origin.Direct {
+func openRewriting(t *testing.T, url string, timeout time.Duration, rewriteSize int64) *direct.Direct {
 	store := storeAt(t, url)
-	d, err := origin.OpenDirect(store, origin.DirectConfig{
+	d, err := direct.Open(store, direct.Config{
 		Timeout:     timeout,
 		Window:      origin.PartSize(0) * 3 / 2, // so that some parts are spooled
 		SpoolDir:    t.TempDir(),
@@ -44,15 +45,15 @@ func openRewriting(t *testing.T, url string, timeout time.Duration, rewriteSize 
 	return d
 }
 
-func startDirect(t *testing.T, timeout time.Duration) (*origin.Direct, *s3test.Server, *s3test.Memory) {
+func startDirect(t *testing.T, timeout time.Duration) (*direct.Direct, *s3test.Server, *s3test.Memory) {
 	bucket := &s3test.Memory{}
 	server := s3test.Start(map[string]s3test.Bucket{"bucket": bucket})
 	t.Cleanup(server.Close)
 	return openDirect(t, server.BucketURL("bucket"), timeout), server, bucket
 }
 
-func putDirect(ctx context.Context, d *origin.Direct, w origin.Write, data []byte) error {
-	s := d.Create(ctx, w, origin.StreamOptions{})
+func putDirect(ctx context.Context, d *direct.Direct, w origin.Write, data []byte) error {
+	s := d.Create(ctx, w, direct.StreamOptions{})
 	defer s.Abort()
 	if _, err := s.Write(data); err != nil {
 		return err
@@ -92,7 +93,7 @@ func TestDirectWriteIDSaysWhenItWasTaken(t *testing.T) {
 	d, server, _ := startDirect(t, time.Minute)
 	driver := driverAt(t, server.BucketURL("bucket"))
 	for key, data := range map[string][]byte{"small": []byte("1"), "large": threeParts()} {
-		s := d.Create(t.Context(), origin.Write{Key: key}, origin.StreamOptions{})
+		s := d.Create(t.Context(), origin.Write{Key: key}, direct.StreamOptions{})
 		t.Cleanup(s.Abort)
 		_, err := s.Write(data)
 		require.NoError(t, err)
@@ -156,8 +157,8 @@ func TestDirectRewind(t *testing.T) {
 	data := threeParts()
 	size := int64(len(data))
 	// edit streams data, and then changes the byte at off.
-	edit := func(d *origin.Direct, rewindable bool, off int64) error {
-		s := d.Create(t.Context(), origin.Write{Key: "key"}, origin.StreamOptions{Rewindable: rewindable})
+	edit := func(d *direct.Direct, rewindable bool, off int64) error {
+		s := d.Create(t.Context(), origin.Write{Key: "key"}, direct.StreamOptions{Rewindable: rewindable})
 		defer s.Abort()
 		_, err := s.Write(data)
 		require.NoError(t, err)
@@ -179,7 +180,7 @@ func TestDirectRewind(t *testing.T) {
 		require.NoError(t, edit(d, false, off))
 		requireOnly(t, bucket, data)
 	}
-	require.ErrorIs(t, edit(d, false, sent), origin.ErrSent)
+	require.ErrorIs(t, edit(d, false, sent), direct.ErrSent)
 	requireOnly(t, bucket, data)
 	require.NoError(t, edit(d, true, sent))
 	requireOnly(t, bucket, data)
@@ -189,7 +190,7 @@ func TestDirectRewind(t *testing.T) {
 		require.NoError(t, edit(openRewriting(t, url, time.Minute, size), false, off))
 		requireOnly(t, bucket, data)
 	}
-	require.ErrorIs(t, edit(openRewriting(t, url, time.Minute, size/2), false, sent), origin.ErrSent)
+	require.ErrorIs(t, edit(openRewriting(t, url, time.Minute, size/2), false, sent), direct.ErrSent)
 	requireOnly(t, bucket, data)
 
 	dir := t.TempDir()
@@ -208,7 +209,7 @@ func TestDirectCopiesItsTemporaryObject(t *testing.T) {
 	for _, noCopy := range []bool{false, true} {
 		d, server, bucket := startDirect(t, time.Minute)
 		server.SetFaults(s3test.Faults{NoCopy: noCopy})
-		s := d.Create(t.Context(), origin.Write{Key: "key"}, origin.StreamOptions{Rewindable: true})
+		s := d.Create(t.Context(), origin.Write{Key: "key"}, direct.StreamOptions{Rewindable: true})
 		_, err := s.Write(data)
 		require.NoError(t, err)
 		_, err = s.Commit()
@@ -226,7 +227,7 @@ const noResponse = 0
 const ownUnavailable = 1
 
 // failFirstChange returns a Direct whose first change of "key" is passed to before, and then fails.
-func failFirstChange(t *testing.T, server *s3test.Server, status int, before func(*http.Request)) *origin.Direct {
+func failFirstChange(t *testing.T, server *s3test.Server, status int, before func(*http.Request)) *direct.Direct {
 	var failed atomic.Bool
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		visible := r.Method == http.MethodPut || r.Method == http.MethodDelete
@@ -252,11 +253,11 @@ func failFirstChange(t *testing.T, server *s3test.Server, status int, before fun
 }
 
 // changeKey applies an operation to "key" at most once. A copy is large enough to complete an upload.
-func changeKey(ctx context.Context, d *origin.Direct, bucket *s3test.Memory, op string) error {
+func changeKey(ctx context.Context, d *direct.Direct, bucket *s3test.Memory, op string) error {
 	return change(ctx, d, bucket, op, origin.Write{Key: "key", AtMostOnce: true})
 }
 
-func change(ctx context.Context, d *origin.Direct, bucket *s3test.Memory, op string, w origin.Write) error {
+func change(ctx context.Context, d *direct.Direct, bucket *s3test.Memory, op string, w origin.Write) error {
 	switch op {
 	case "delete":
 		_, err := d.Delete(ctx, w)
@@ -445,7 +446,7 @@ func TestDirectCopyRepeatsOnlyTheFailedParts(t *testing.T) {
 }
 
 // beginAppend returns a Stream that holds the contents of key and then data, and replaces only that version.
-func beginAppend(t *testing.T, d *origin.Direct, key string, data []byte) *origin.Stream {
+func beginAppend(t *testing.T, d *direct.Direct, key string, data []byte) *direct.Stream {
 	old, err := d.Stat(t.Context(), key)
 	require.NoError(t, err)
 	unchanged := func(current origin.Object, _ string) error {
@@ -454,7 +455,7 @@ func beginAppend(t *testing.T, d *origin.Direct, key string, data []byte) *origi
 		}
 		return nil
 	}
-	s := d.Create(t.Context(), origin.Write{Key: key, Approve: unchanged, AtMostOnce: true}, origin.StreamOptions{})
+	s := d.Create(t.Context(), origin.Write{Key: key, Approve: unchanged, AtMostOnce: true}, direct.StreamOptions{})
 	t.Cleanup(s.Abort)
 	require.NoError(t, s.CopyRange(d.Open(old), 0, old.Size))
 	_, err = s.Write(data)
@@ -512,7 +513,7 @@ func testAppend(t *testing.T, f fixture) {
 }
 
 // testDirectAppend appends more than a part to a large object, and changes a byte of the original.
-func testDirectAppend(t *testing.T, d *origin.Direct, key string) {
+func testDirectAppend(t *testing.T, d *direct.Direct, key string) {
 	old := append(threeParts(), 1) // its size is odd, so equal parts leave a rest
 	added := old[7 : origin.PartSize(0)+1000]
 	require.NoError(t, putDirect(t.Context(), d, origin.Write{Key: key}, old))

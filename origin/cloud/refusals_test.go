@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
@@ -49,7 +50,7 @@ func TestOvertakenStreamSendsItsPartsAgainAfterRewinds(t *testing.T) {
 		data := threeParts()
 		size := int64(len(data))
 		d := openRewriting(t, url, time.Minute, size)
-		s := d.Create(t.Context(), origin.Write{Key: "key"}, origin.StreamOptions{Rewindable: rewindable})
+		s := d.Create(t.Context(), origin.Write{Key: "key"}, direct.StreamOptions{Rewindable: rewindable})
 		_, err := s.Write(data)
 		require.NoError(t, err)
 		for _, off := range []int64{origin.PartSize(0) + 1, origin.PartSize(0) + 2} { // in a part that was sent
@@ -93,11 +94,11 @@ func TestOvertakenAppendCopiesAgain(t *testing.T) {
 }
 
 func TestOvertakenCopyGivesUpEventually(t *testing.T) {
-	for overtaken, want := range map[int64]error{origin.MaxUploads - 1: nil, origin.MaxUploads: origin.ErrOvertaken} {
+	for overtaken, want := range map[int64]error{direct.MaxUploads - 1: nil, direct.MaxUploads: origin.ErrOvertaken} {
 		url, bucket, completions := startOvertaking(t, overtaken)
 		err := change(t.Context(), openDirect(t, url, time.Minute), bucket, "copy", origin.Write{Key: "key"})
 		require.ErrorIs(t, err, want)
-		require.EqualValues(t, origin.MaxUploads, completions.Load())
+		require.EqualValues(t, direct.MaxUploads, completions.Load())
 	}
 }
 

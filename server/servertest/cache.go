@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -43,7 +44,7 @@ const CacheShards = 3
 // StartCache starts a CacheFixture. Its origin is empty.
 func StartCache(t *testing.T, nodes int, change ...func(*server.Config)) *CacheFixture {
 	c := &CacheFixture{Ctx: t.Context(), Dir: t.TempDir(), Sizes: map[string]int{}}
-	dir, err := origin.DirStore(c.Dir).Open("")
+	dir, err := dirstore.New(c.Dir).Open("")
 	require.NoError(t, err)
 	c.Driver = &FaultyDriver{Driver: dir}
 	store := origin.Store{URL: "s3://files/", Open: func(string) (origin.Driver, error) { return c.Driver, nil }}
@@ -81,7 +82,7 @@ func WithCache(t *testing.T, nodes int, f func(*testing.T, *CacheFixture), chang
 
 // FilesStore returns a directory under the URL that a CacheFixture's nodes have for theirs.
 func FilesStore(dir string) origin.Store {
-	store := origin.DirStore(dir)
+	store := dirstore.New(dir)
 	store.URL = "s3://files/"
 	return store
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 )
 
@@ -22,7 +23,7 @@ type URLFixture struct {
 
 // WithURLs runs f with a URLFixture of three nodes, in virtual time. Its root has a few files under
 // data, data2 and out, each of which contains its own path.
-func WithURLs(t *testing.T, f func(*testing.T, URLFixture)) { WithURLsIn(t, origin.DirStore, f) }
+func WithURLs(t *testing.T, f func(*testing.T, URLFixture)) { WithURLsIn(t, dirstore.New, f) }
 
 // WithURLsIn is like [WithURLs], but defines the stores with newStore.
 func WithURLsIn(t *testing.T, newStore func(dir string) origin.Store, f func(*testing.T, URLFixture)) {

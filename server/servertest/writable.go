@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -49,7 +50,7 @@ func StartWritableWithConfig(t *testing.T, nodes int, dirtyLimit uint64, change 
 		cfg.Auth = auth
 		broken := &w.Broken[max(FounderID(cfg), 1)-1]
 		cfg.Stores = append(cfg.Stores, origin.Store{URL: "s3://writable/", Open: func(path string) (origin.Driver, error) {
-			dir, err := origin.DirStore(w.Dir).Open(path)
+			dir, err := dirstore.New(w.Dir).Open(path)
 			return refusingDriver{dir, &w.Refusal, &w.Parts, broken}, err
 		}})
 		change(cfg)

@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/clock"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
@@ -130,7 +130,7 @@ func startTraffic(t *testing.T, transport string) *trafficFixture {
 		}
 		return []rdma.Provider{servertest.RenameProvider(fabric.Host(host), transport)}
 	}
-	store := origin.DirStore(t.TempDir())
+	store := dirstore.New(t.TempDir())
 	c := servertest.StartCache(t, 3, func(cfg *server.Config) {
 		cfg.Stores = append(cfg.Stores, store)
 		cfg.Providers = cards(cfg.ListenAddr)

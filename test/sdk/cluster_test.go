@@ -12,6 +12,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/tcp"
@@ -43,7 +44,7 @@ func startCluster(t *testing.T) *cluster {
 		cfg.ArenaBytes = 128 * mib
 		cfg.Auth = auth
 		cfg.Providers = []rdma.Provider{&shm.Provider{SocketDir: t.TempDir()}, tcp.Provider{}}
-		cfg.Stores = []origin.Store{origin.DirStore(c.store)}
+		cfg.Stores = []origin.Store{dirstore.New(c.store)}
 	})
 	c.endpoints = nodes.Configs[0].Join
 	var err error

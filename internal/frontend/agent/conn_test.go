@@ -22,6 +22,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
@@ -155,7 +156,7 @@ func startNode(t testing.TB) string {
 		DataDir:     t.TempDir(),
 		ListenAddr:  "127.0.0.1:0",
 		Shards:      1,
-		Stores:      []origin.Store{origin.DirStore(dir)},
+		Stores:      []origin.Store{dirstore.New(dir)},
 		ArenaBytes:  64 << 20,
 		MinFreeDisk: 1,
 		Logger:      slog.New(slog.DiscardHandler),

@@ -51,7 +51,7 @@ type Options struct {
 	CheckWritable bool
 	// SpoolDir takes the direct writes that exceed the memory budget. The default is [DefaultSpoolDir].
 	SpoolDir string
-	// RewriteSize is as in origin.DirectConfig. Only a caller that rewinds its writers needs it.
+	// RewriteSize is as in direct.Config. Only a caller that rewinds its writers needs it.
 	RewriteSize int64
 }
 

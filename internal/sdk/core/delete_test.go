@@ -8,12 +8,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 )
 
 func TestDeleteNewestFirstKeepsTheFilesOfARewrittenMarker(t *testing.T) {
 	ctx := t.Context()
-	store := origin.DirStore(t.TempDir())
+	store := dirstore.New(t.TempDir())
 	cfg := Config{Config: kvd.Config{Namespace: store.URL}}
 	cfg.Direct = &DirectConfig{
 		Store:     store,

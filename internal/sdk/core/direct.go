@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/lock"
 	"github.com/kvd-io/kvd/internal/sdk/object"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 )
 
 // A direct Client serves a writable URL on a host that has no cluster. It leaves revisions and jobs to a
@@ -27,7 +28,7 @@ import (
 type DirectConfig struct {
 	// Store has the client's URL.
 	Store origin.Store
-	// SpoolDir, RewriteSize and Changed are as in origin.DirectConfig.
+	// SpoolDir, RewriteSize and Changed are as in direct.Config.
 	SpoolDir    string
 	RewriteSize int64
 	Changed     func(key string)
@@ -44,7 +45,7 @@ const cacheRetryInterval = time.Minute
 // directBackend is the backend of a direct Client.
 type directBackend struct {
 	objects    object.DirectNamespace
-	origin     *origin.Direct
+	origin     *direct.Direct
 	locks      *lock.BucketTable
 	classifier *origin.Classifier // nil unless the origin has credentials
 	dialCache  func(context.Context) (*Client, error)
@@ -60,7 +61,7 @@ type directBackend struct {
 
 func dialDirect(ctx context.Context, cfg Config) (*Client, error) {
 	params := cfg.Direct
-	o, err := origin.OpenDirect(params.Store, origin.DirectConfig{
+	o, err := direct.Open(params.Store, direct.Config{
 		Timeout:     cfg.CallTimeout,
 		Window:      int64(cfg.Machine.ClientBytes()),
 		SpoolDir:    params.SpoolDir,

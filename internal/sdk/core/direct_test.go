@@ -8,11 +8,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 )
 
 func TestDirectClientReadsWithoutTheLocalCache(t *testing.T) {
-	store := origin.DirStore(t.TempDir())
+	store := dirstore.New(t.TempDir())
 	cfg := Config{Config: kvd.Config{Namespace: store.URL}}
 	dials := 0
 	cfg.Direct = &DirectConfig{

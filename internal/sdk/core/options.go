@@ -190,7 +190,7 @@ func GatewayETag(etag string) WriteOption { return WriteOption{gatewayETag: etag
 func ModTime(t time.Time) WriteOption { return WriteOption{modTime: t} }
 
 // ExpectedSize says that a Writer will probably get the given number of bytes. A direct Client needs to know
-// that beforehand (see origin.StreamOptions), and the owner of an evictable value reserves that much room.
+// that beforehand (see direct.StreamOptions), and the owner of an evictable value reserves that much room.
 func ExpectedSize(size int64) WriteOption { return WriteOption{expectedSize: size} }
 
 // Rewindable says that the caller may rewind a Writer and then read or change any byte. Only a direct Client

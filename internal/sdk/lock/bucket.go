@@ -15,6 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 )
 
 // Locks without a cluster
@@ -89,7 +90,7 @@ func (*LeasedError) Unwrap() error { return kvd.ErrLocked }
 
 // A BucketTable is like a [Table] for a client that has no cluster. It is safe for concurrent use.
 type BucketTable struct {
-	origin    *origin.Direct
+	origin    *direct.Direct
 	log       *slog.Logger
 	sightings *lru.Cache[string, sighting] // by the key of the lease object
 	changed   syncutil.Notifier            // is notified when a lease is renewed or lost
@@ -107,7 +108,7 @@ type BucketTable struct {
 }
 
 // NewBucketTable returns a table without locks, and makes the changes through o depend on its leases.
-func NewBucketTable(o *origin.Direct, log *slog.Logger) *BucketTable {
+func NewBucketTable(o *direct.Direct, log *slog.Logger) *BucketTable {
 	t := &BucketTable{origin: o, log: log, id: rand.Text(), locks: map[string]*bucketLock{}}
 	t.sightings, _ = lru.New[string, sighting](maxSightings) // the size is valid
 	t.ctx, t.end = context.WithCancel(context.Background())

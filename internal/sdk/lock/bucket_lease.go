@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 )
 
 // The name of a key's exclusive lease object is origin.LeaseKey. The others add one of these and a client's ID.
@@ -21,7 +22,7 @@ const (
 // A claim is one of the client's own lease objects.
 type claim struct {
 	mode  kvdv1.LockMode
-	lease *origin.Lease // nil for a shared lock that has no object; see cannotLease
+	lease *direct.Lease // nil for a shared lock that has no object; see cannotLease
 	sent  time.Time     // when the latest successful write of the object began
 }
 
@@ -45,7 +46,7 @@ func (t *BucketTable) create(prefix string, mode kvdv1.LockMode) (*claim, error)
 		key += waitingInfix + t.id
 	}
 	t.mu.Unlock()
-	c := &claim{mode: mode, lease: origin.NewLease(key, ""), sent: time.Now()}
+	c := &claim{mode: mode, lease: direct.NewLease(key, ""), sent: time.Now()}
 	if err := t.origin.PutLease(t.ctx, c.lease); err != nil {
 		t.changeID()
 		return nil, err
@@ -92,7 +93,7 @@ func (t *BucketTable) delete(ctx context.Context, c *claim) error {
 // revoke deletes another client's lease object, which must have had its version for leaseDuration. It returns
 // origin.ErrConflict if the object has changed, or has been replaced but not deleted, and so must expire again.
 func (t *BucketTable) revoke(ctx context.Context, obj origin.Object) error {
-	c := &claim{lease: origin.NewLease(obj.Key, obj.Version), sent: time.Now()}
+	c := &claim{lease: direct.NewLease(obj.Key, obj.Version), sent: time.Now()}
 	if err := t.origin.PutLease(ctx, c.lease); err != nil {
 		return err
 	}

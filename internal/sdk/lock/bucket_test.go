@@ -18,6 +18,7 @@ import (
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/test/framework/s3test"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
@@ -46,8 +47,8 @@ func newHost(t *testing.T, bucket *s3test.Memory) *host {
 		return serve()
 	}
 	log := slog.New(slog.DiscardHandler)
-	cfg := origin.DirectConfig{Timeout: time.Hour, Window: 1 << 20, Changed: func(string) {}, Logger: log}
-	direct, err := origin.OpenDirect(bucket.Store("bucket", route), cfg)
+	cfg := direct.Config{Timeout: time.Hour, Window: 1 << 20, Changed: func(string) {}, Logger: log}
+	direct, err := direct.Open(bucket.Store("bucket", route), cfg)
 	require.NoError(t, err)
 	h.BucketTable = NewBucketTable(direct, log)
 	t.Cleanup(func() {
@@ -97,7 +98,7 @@ func (h *host) timeToLock(mode kvdv1.LockMode) time.Duration {
 }
 
 func (h *host) write(value string) error {
-	s := h.origin.Create(h.t.Context(), origin.Write{Key: "data"}, origin.StreamOptions{})
+	s := h.origin.Create(h.t.Context(), origin.Write{Key: "data"}, direct.StreamOptions{})
 	defer s.Abort()
 	_, err := s.Write([]byte(value))
 	if err == nil {

@@ -18,7 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 )
@@ -137,7 +137,7 @@ func TestWaitersOfAnOriginSendFewRPCs(t *testing.T) {
 
 func TestWaitWithoutACluster(t *testing.T) {
 	servertest.Virtual(t, func(t *testing.T) {
-		store := origin.DirStore(t.TempDir())
+		store := dirstore.New(t.TempDir())
 		dial := func() *core.Client {
 			cfg := core.Config{Config: kvd.Config{Namespace: store.URL}}
 			cfg.Direct = &core.DirectConfig{Store: store, Changed: func(string) {}}

@@ -13,7 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/blob"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -147,7 +147,7 @@ func (ns *Namespace) Append(ctx context.Context, key, data []byte, opts WriteOpt
 	delay := ns.destination.appendBackoff()
 	for {
 		var w *Writer
-		err := origin.RepeatUpload(func() (err error) {
+		err := direct.RepeatUpload(func() (err error) {
 			if w, err = ns.OpenAppend(ctx, key, opts); err != nil {
 				return err
 			}

@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/index"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -36,7 +37,7 @@ const (
 // directFinder finds the objects of a direct namespace.
 type directFinder struct {
 	info   *session.Namespace
-	origin *origin.Direct
+	origin *direct.Direct
 	own    *lru.Cache[string, ownWrite] // by key
 	writes atomic.Uint64
 	closed atomic.Bool
@@ -71,7 +72,7 @@ type DirectNamespace struct{ *Namespace }
 
 // NewDirect returns a direct namespace. cache returns the same URL's namespace in the local cache.
 func NewDirect(
-	o *origin.Direct, cache func(context.Context) (*Namespace, error), readAhead *chunk.Budget,
+	o *direct.Direct, cache func(context.Context) (*Namespace, error), readAhead *chunk.Budget,
 ) DirectNamespace {
 	own, _ := lru.New[string, ownWrite](maxOwnWrites) // the size is valid
 	f := &directFinder{info: session.DirectNamespace(o.URL(), o.MaxNameSize()), origin: o, own: own}
@@ -255,7 +256,7 @@ func (ns *Namespace) retain(ctx context.Context, o *Object) (*Object, error) {
 
 // A cacheReader reads the objects of a direct namespace through the local cache.
 type cacheReader struct {
-	origin  *origin.Direct
+	origin  *direct.Direct
 	connect func(context.Context) (*Namespace, error)
 	cache   atomic.Pointer[Namespace] // nil before the first read
 
@@ -319,8 +320,8 @@ var originClasses = []struct{ cause, class error }{
 	{origin.ErrUncertain, kvd.ErrOutcomeUnknown},
 	{origin.ErrChanged, kvd.ErrChanged},
 	{origin.ErrInvalidKey, kvd.ErrInvalid},
-	{origin.ErrSent, kvd.ErrInvalid},
-	{origin.ErrTooLarge, kvd.ErrValueTooLarge},
+	{direct.ErrSent, kvd.ErrInvalid},
+	{direct.ErrTooLarge, kvd.ErrValueTooLarge},
 	{origin.ErrArchived, kvd.ErrOriginArchived},
 	{origin.ErrDenied, kvd.ErrOriginDenied},
 	{origin.ErrCredentials, kvd.ErrOriginCredentials},
@@ -347,7 +348,7 @@ func fromOrigin(err error) error {
 		return err
 	}
 	classified := &conn.Error{Class: errors.Join(classes...), Message: err.Error()}
-	if uncertain, ok := errors.AsType[*origin.UncertainError](err); ok {
+	if uncertain, ok := errors.AsType[*direct.UncertainError](err); ok {
 		return conn.WithContextError(classified, uncertain.Cause)
 	}
 	return classified

@@ -18,6 +18,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/internal/sdk/write"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
@@ -107,7 +108,7 @@ func (directDestination) requireCluster() error { return ErrNeedsCluster }
 // put starts over if the bucket demands another upload, because unlike the stream it still has the bytes.
 func (d directDestination) put(ctx context.Context, p put, value []byte) (version uint64, err error) {
 	ctx = d.ns.beginChange(ctx) // so that all uploads share the fence of the first
-	err = origin.RepeatUpload(func() (err error) {
+	err = direct.RepeatUpload(func() (err error) {
 		version, err = d.ns.putStreamed(ctx, p, value)
 		return err
 	})
@@ -119,16 +120,16 @@ func (d directDestination) create(ctx context.Context, p *put) (draft, error) {
 	if err != nil {
 		return nil, fmt.Errorf("put: %w", err)
 	}
-	opts := origin.StreamOptions{Size: p.ExpectedSize, Rewindable: p.Rewindable}
+	opts := direct.StreamOptions{Size: p.ExpectedSize, Rewindable: p.Rewindable}
 	return &directDraft{to: d, ctx: ctx, put: p, stream: d.origin.Create(ctx, w, opts)}, nil
 }
 
-// A directDraft passes its bytes to an origin.Stream, which sends a large value in parts while it is written.
+// A directDraft passes its bytes to an direct.Stream, which sends a large value in parts while it is written.
 type directDraft struct {
 	to     directDestination
 	ctx    context.Context
 	put    *put
-	stream *origin.Stream
+	stream *direct.Stream
 }
 
 func (d *directDraft) Write(p []byte) (int, error) {

@@ -77,7 +77,7 @@
 //  4. If there is an origin, the value is dirty until the cluster has uploaded it. The client takes
 //     no part in that, but [Namespace.Flush] waits for it.
 //
-// In a direct namespace, the draft is an origin.Stream, which uploads a large value in parts while
+// In a direct namespace, the draft is an direct.Stream, which uploads a large value in parts while
 // the caller writes. Close returns once the origin has the object, so nothing is ever dirty
 // (direct_write.go).
 //

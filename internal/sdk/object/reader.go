@@ -15,7 +15,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/chunk"
 	"github.com/kvd-io/kvd/internal/sdk/read"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/rdma/bufpool"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -32,7 +32,7 @@ type Reader struct {
 	object Object
 	stream *chunk.Stream // nil if the value is not stored as chunks
 	// contents, if set, takes the place of stream, and bypasses the cache of a direct namespace.
-	contents *origin.Contents
+	contents *direct.Contents
 	// moved, if set, serves all further reads, because the value's bytes have moved (see follow).
 	moved atomic.Pointer[Reader]
 	// suffix, if set, lets HasPrefix recognize a large log of a direct namespace after it is replaced.

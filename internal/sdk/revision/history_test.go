@@ -20,6 +20,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -82,9 +83,9 @@ func (d *versionedDir) retire(t *testing.T, key string) {
 func newVersionedDir(t *testing.T) *versionedDir {
 	d := &versionedDir{dir: t.TempDir(), oldDir: t.TempDir()}
 	var err error
-	d.Driver, err = origin.DirStore(d.dir).Open("")
+	d.Driver, err = dirstore.New(d.dir).Open("")
 	require.NoError(t, err)
-	d.noncurrent, err = origin.DirStore(d.oldDir).Open("")
+	d.noncurrent, err = dirstore.New(d.oldDir).Open("")
 	require.NoError(t, err)
 	return d
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 )
@@ -41,11 +42,11 @@ func newSharedBucket(t *testing.T) sharedBucket {
 // opens a directory by its URL.
 func (b sharedBucket) cluster(dirs ...string) (open func(dir string) *core.Client) {
 	drivers := func(dir string) (origin.Driver, error) {
-		current, err := origin.DirStore(filepath.Join(b.dir, dir)).Open("")
+		current, err := dirstore.New(filepath.Join(b.dir, dir)).Open("")
 		if err != nil {
 			return nil, err
 		}
-		old, err := origin.DirStore(filepath.Join(b.oldDir, dir)).Open("")
+		old, err := dirstore.New(filepath.Join(b.oldDir, dir)).Open("")
 		return &versionedDir{Driver: current, noncurrent: old}, err
 	}
 	store := origin.Store{URL: sharedURL, Open: drivers}

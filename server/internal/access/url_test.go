@@ -17,6 +17,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -104,7 +105,7 @@ func TestURLFollowsSymbolicLinks(t *testing.T) {
 
 func TestWritableNamespacesDoNotOverlapThroughLinks(t *testing.T) {
 	// In other stores, no namespace can begin behind a link.
-	unconfined := func(dir string) origin.Store { return origin.DirStore(dir).Unconfined() }
+	unconfined := func(dir string) origin.Store { return dirstore.New(dir).Unconfined() }
 	servertest.WithURLsIn(t, unconfined, func(t *testing.T, u servertest.URLFixture) {
 		require.NoError(t, os.Symlink("out/a", u.Root+"/to-a"))
 		require.NoError(t, os.Symlink("out", u.Root+"/to-out"))
@@ -145,8 +146,8 @@ func TestOverlapCheckThatTimesOutCanBeRetried(t *testing.T) {
 	testutil.Slow(t)
 	servertest.Virtual(t, func(t *testing.T) {
 		var hung atomic.Bool
-		first, second := origin.DirStore(t.TempDir()), origin.DirStore(t.TempDir())
-		unrelated := origin.Store{URL: "s3://unrelated/", Open: origin.DirStore(t.TempDir()).Open}
+		first, second := dirstore.New(t.TempDir()), dirstore.New(t.TempDir())
+		unrelated := origin.Store{URL: "s3://unrelated/", Open: dirstore.New(t.TempDir()).Open}
 		open := first.Open
 		first.Open = func(path string) (origin.Driver, error) {
 			d, err := open(path)

@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/ops/health"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/internal/cache"
 	"github.com/kvd-io/kvd/server/servertest"
@@ -141,7 +141,7 @@ func TestScanLeavesAnotherTeamItsWarmDataset(t *testing.T) {
 			}
 		}
 		w := servertest.StartWritableWithConfig(t, 1, 0, func(cfg *server.Config) {
-			cfg.Stores = append(cfg.Stores, origin.DirStore(root))
+			cfg.Stores = append(cfg.Stores, dirstore.New(root))
 			cfg.DiskCacheBytes = capacity
 		})
 		u := servertest.URLFixture{WritableFixture: w, Root: root}

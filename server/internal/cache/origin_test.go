@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -56,7 +57,7 @@ func withSickOrigin(t *testing.T, test func(*testing.T, *sickFixture)) {
 		fault := &f.faults[nodes]
 		nodes++
 		cfg.Stores = append(cfg.Stores, origin.Store{URL: "s3://sick/", Open: func(path string) (origin.Driver, error) {
-			d, err := origin.DirStore(f.Dir).Open(path)
+			d, err := dirstore.New(f.Dir).Open(path)
 			return sickDriver{d, fault}, err
 		}})
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -134,7 +135,7 @@ func TestMountsWithDifferentInodesKeepTheirCaches(t *testing.T) {
 		mounts++
 		offset := mounts
 		cfg.Stores = append(cfg.Stores, origin.Store{URL: "s3://mounted/", Open: func(path string) (origin.Driver, error) {
-			d, err := origin.DirStore(dir).Open(path)
+			d, err := dirstore.New(dir).Open(path)
 			return mountDriver{d, offset}, err
 		}})
 	}

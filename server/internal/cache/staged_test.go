@@ -25,6 +25,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/shm"
 	"github.com/kvd-io/kvd/rdma/simnic"
@@ -592,7 +593,7 @@ func TestReadsSurviveOneNodeWithoutOrigin(t *testing.T) {
 			require.EqualValues(t, 20, c.Epoch(c.Client, keys[20:]...).Origin, "listed")
 			require.NotZero(t, servertest.Metric(t, c.Nodes[2], "kvd_origin_errors_total", "own"))
 		}, func(cfg *server.Config) {
-			files, err := origin.DirStore(dir).Open("")
+			files, err := dirstore.New(dir).Open("")
 			require.NoError(t, err)
 			d := &servertest.FaultyDriver{Driver: files}
 			drivers = append(drivers, d)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/test/framework/s3test"
 )
@@ -28,7 +29,7 @@ func TestWriteReplacesASlowDirectWrite(t *testing.T) {
 		client, err := core.Dial(t.Context(), cfg)
 		require.NoError(t, err)
 		defer client.Close()
-		direct, err := origin.OpenDirect(store, origin.DirectConfig{
+		writer, err := direct.Open(store, direct.Config{
 			Timeout:  time.Minute,
 			Window:   4 * origin.PartSize(0),
 			SpoolDir: t.TempDir(),
@@ -36,10 +37,10 @@ func TestWriteReplacesASlowDirectWrite(t *testing.T) {
 			Logger:   slog.New(slog.DiscardHandler),
 		})
 		require.NoError(t, err)
-		defer direct.Close()
+		defer writer.Close()
 
 		for key, size := range map[string]int64{"small": 1, "large": 2*origin.PartSize(0) + 1} {
-			file := direct.Create(t.Context(), origin.Write{Key: key}, origin.StreamOptions{})
+			file := writer.Create(t.Context(), origin.Write{Key: key}, direct.StreamOptions{})
 			_, err := file.Write(make([]byte, size))
 			require.NoError(t, err)
 			time.Sleep(7 * time.Second)

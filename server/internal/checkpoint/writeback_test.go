@@ -19,6 +19,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
@@ -489,7 +490,7 @@ func TestListingOmitsDirectoriesThatAnUploadLeavesEmpty(t *testing.T) {
 func TestWrittenMarkerOutlastsItsFiles(t *testing.T) {
 	servertest.WithWritable(t, 1, 0, func(t *testing.T, w *servertest.WritableFixture) {
 		// An earlier cluster has written the marker, so only the origin knows of it.
-		dir, err := origin.DirStore(w.Dir).Open("")
+		dir, err := dirstore.New(w.Dir).Open("")
 		require.NoError(t, err)
 		_, err = dir.Put(w.Ctx, origin.Write{Key: "run/"}, nil)
 		require.NoError(t, err)

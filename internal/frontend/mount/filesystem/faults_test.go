@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvd-io/kvd/internal/sdk/admin"
-	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
@@ -172,7 +172,7 @@ func TestBucketRefusesADirectChange(t *testing.T) {
 
 func TestCheckLoss(t *testing.T) {
 	withFakeClock(t, func(t *testing.T) {
-		store := origin.DirStore(t.TempDir())
+		store := dirstore.New(t.TempDir())
 		m := startCluster(t, store).namespace(t, admin.NamespaceSpec{Origin: store.URL, Writable: true}).mount()
 		report := func() string {
 			buf := bytes.Repeat([]byte("?"), ReportSize)

@@ -45,7 +45,7 @@ const (
 // bytes become the new base, and all further writes are spooled. A bucket does not return the parts
 // of an unfinished upload, so a direct mount can rewind all of a large file only if it streams to a
 // temporary object. That costs a copy, so it is done only for files that are open for reading too.
-// For other files, the client keeps a local copy up to origin.DirectConfig.RewriteSize. Beyond that
+// For other files, the client keeps a local copy up to direct.Config.RewriteSize. Beyond that
 // size, only the first part and the unsent bytes can be read or changed.
 //
 // After an error from any method other than ReadAt, a writeBuffer can only be closed. It is not

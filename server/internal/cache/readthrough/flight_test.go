@@ -13,6 +13,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -31,7 +32,7 @@ func (d gatedDriver) Read(ctx context.Context, r origin.Range) (origin.Object, i
 
 // asRequester returns the context of a new requester, whose reads pass through a gate.
 func (f *loadFixture) asRequester(gate func(context.Context) error) context.Context {
-	dir := origin.DirStore(strings.TrimPrefix(f.store.origin.raw.URL(), "file://"))
+	dir := dirstore.New(strings.TrimPrefix(f.store.origin.raw.URL(), "file://"))
 	open := func(path string) (origin.Driver, error) {
 		d, err := dir.Open(path)
 		return gatedDriver{d, gate}, err

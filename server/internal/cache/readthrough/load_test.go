@@ -16,6 +16,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
@@ -72,7 +73,7 @@ type loadFixture struct {
 func newLoadFixture(t *testing.T) *loadFixture {
 	dir := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "key"), make([]byte, 8*layout.ChunkSize), 0o600))
-	o, err := origin.Open([]origin.Store{origin.DirStore(dir)}, "file://"+dir+"/", origin.NewMemory(4*layout.ChunkSize))
+	o, err := origin.Open([]origin.Store{dirstore.New(dir)}, "file://"+dir+"/", origin.NewMemory(4*layout.ChunkSize))
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, o.Close()) })
 	object, err := o.Stat(t.Context(), "key")

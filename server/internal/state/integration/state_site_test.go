@@ -23,6 +23,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/dirstore"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/servertest"
 )
@@ -62,7 +63,7 @@ func (d hookedDriver) begin(ctx context.Context, op string) (origin.Driver, erro
 			return nil, err
 		}
 	}
-	return origin.DirStore(*d.store.dir.Load()).Open(d.path)
+	return dirstore.New(*d.store.dir.Load()).Open(d.path)
 }
 
 func (hookedDriver) Close() error { return nil }

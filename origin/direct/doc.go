@@ -1,0 +1,35 @@
+// Package direct reads and writes an origin for a client that has no cluster.
+//
+// Without a cluster, a client changes the origin itself. Nothing records a change for later, so a
+// call returns only when the origin has it, has refused it, or has made no progress for a timeout.
+//
+// Each change inspects its key, and then becomes visible through one request. That is conditional on
+// the version that it replaces even if the caller has set no condition, so a request that the network
+// delivers late cannot replace another version. If the request fails in a way that leaves open whether
+// it took effect, the client inspects the key again, and finds
+//
+//   - the change's own result, so it has succeeded;
+//   - the object to be replaced, so the request is repeated, and only one of the two can take effect;
+//   - anything else, which may have replaced the result. The request is repeated for that version, as
+//     the AWS SDKs would repeat it. The call has not returned, so either write may be the last.
+//
+// A change with Write.AtMostOnce, such as an append, must not be repeated in the third case, and a
+// conflict would make its caller start over. It fails with ErrUncertain. For such a change, a key that is
+// absent both times proves nothing either, because the result may have been deleted. Its creation is
+// repeated only if the store has responded with an error of its own, or if it completes an upload that
+// cannot be completed twice. Stores ask clients to retry their errors, but do not promise that those had
+// no effect. Only such an error, followed by a deletion, can make it apply twice.
+//
+// No condition keeps a late creation from undoing the caller's next delete, and many stores ignore the
+// condition of a delete. So if a request was repeated because it had stalled, the call returns only when
+// the AWS SDKs would have given up on the first.
+//
+// S3 refuses to complete an upload under any condition if another writer has changed the key since the
+// upload began. A Stream then begins another if it can still produce the parts, and otherwise fails with
+// ErrOvertaken. Dropping the condition instead would let a late completion replace a newer object.
+//
+// A role that may only write cannot inspect a key. Its requests have no condition, like those of the AWS
+// SDKs, and a change whose caller has set one is denied.
+//
+// This package is not public: it may change in any release.
+package direct
