@@ -59,7 +59,7 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	}
 	changed := ns.trackChange(p.key)
 	resp, err := ns.sendInGroup(ctx, p, req)
-	if touched := p.source != nil && bytes.Equal(p.key, p.sourceKey); !touched {
+	if !p.isTouch() {
 		changed(resp)
 	}
 	switch {
@@ -72,6 +72,9 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	}
 	return 0, fmt.Errorf("put: %w: it was replaced while the blob was being completed", kvd.ErrInvalidPart)
 }
+
+// isTouch reports whether p only sets the modification time of its key, which keeps its version.
+func (p *put) isTouch() bool { return p.source != nil && bytes.Equal(p.key, p.sourceKey) }
 
 // send sends the request for a put. The leader rejects the request if the client has meanwhile lost
 // its locks or the put's reservation.

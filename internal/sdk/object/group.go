@@ -27,8 +27,8 @@ func NewWriteGroup() *WriteGroup { return &WriteGroup{firstDone: make(chan struc
 // sendInGroup is like send for a put that may belong to a group.
 func (ns *Namespace) sendInGroup(ctx context.Context, p *put, req *kvdv1.PutRequest) (*kvdv1.WriteResponse, error) {
 	g := p.Group
-	// The put of an immutable key can return the version of a much older write, which would be too low.
-	if g == nil || !ns.hasQueue() || ns.immutable() {
+	// A touch, or the put of an immutable key, can return the version of a much older write, which would be too low.
+	if g == nil || !ns.hasQueue() || ns.immutable() || p.isTouch() {
 		return ns.send(ctx, p, req)
 	}
 	if g.begun.CompareAndSwap(false, true) {

@@ -60,3 +60,23 @@ func TestLogEntriesOfAFileThatIsWrittenAlone(t *testing.T) {
 		assert.InDelta(w, 3, float64(versions[files]-versions[0])/files, 0.2)
 	})
 }
+
+// A copy of a key onto itself returns the key's old version, which says nothing about the changes before the group.
+func TestGroupThatBeginsWithATouchFollowsEarlierWrites(t *testing.T) {
+	withWaves(t, func(w *waveFixture) {
+		w.put("old")
+		w.flush()
+		release := w.holdUploads()
+		w.put("step/data")
+		inGroup := core.InGroup(core.NewWriteGroup())
+		for _, target := range []string{"old", "step/done"} {
+			_, err := w.job.Copy(w.ctx, []byte("old"), []byte(target), inGroup)
+			assert.NoError(w, err)
+		}
+		time.Sleep(time.Second)
+		assert.Empty(w, w.bucket.Keys("step/"))
+		release()
+		w.flush()
+		assert.Equal(w, "data|done", w.waves("step/"))
+	})
+}
