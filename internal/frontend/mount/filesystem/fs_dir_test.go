@@ -239,6 +239,33 @@ func TestDirectoryRenameKeepsTheFilesOfARewrittenMarker(t *testing.T) {
 	require.Len(t, b.Keys("step/"), 3)
 }
 
+func TestDirectoryRenameFailsIfADeleteGetsNoAnswer(t *testing.T) {
+	const timeout = 2 * time.Second
+	b := startBucket(t)
+	stalling := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodDelete && strings.HasSuffix(r.URL.Path, "tmp/done") {
+			select {
+			case <-r.Context().Done():
+				return
+			case <-time.After(3 * timeout):
+			}
+		}
+		b.server.ServeHTTP(w, r)
+	}))
+	t.Cleanup(stalling.Close)
+	var err error
+	url := strings.Replace(b.server.BucketURL("bucket"), b.server.URL, stalling.URL, 1)
+	b.store, err = cloud.NewStore(url, cloud.Messages{})
+	require.NoError(t, err)
+	s := b.direct()
+	s.put(contents{"tmp/model": "data"})
+	s.put(contents{"tmp/done": "data"})
+	m := s.mount(withTimeout(timeout))
+	require.Error(t, m.rename("tmp", "step"))
+	require.Equal(t, []string{"tmp/done", "tmp/model"}, b.Keys("tmp/"))
+	require.Len(t, b.Keys("step/"), 2)
+}
+
 func TestDirectoryWithASkippedNameIsNotRenamed(t *testing.T) {
 	b := startBucket(t)
 	b.Put("dir/f", nil)

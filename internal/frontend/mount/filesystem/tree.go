@@ -520,7 +520,15 @@ func (t tree) copyItem(item *kvd.Item, to string, inWave core.WriteOption) error
 // since it was copied, which may be a completion marker.
 func (t tree) removeCopied(items []kvd.Item) error {
 	joinEqualRanks(items) // the first file of a wave may have disappeared
-	err := t.client.DeleteNewestFirst(context.Background(), items, func(kvd.Item) {})
+	// A directory can have any number of files, so the timeout limits only the time between two deletes.
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	timer := time.AfterFunc(t.timeout, cancel)
+	defer timer.Stop()
+	err := t.client.DeleteNewestFirst(ctx, items, func(kvd.Item) { timer.Reset(t.timeout) })
+	if err != nil && ctx.Err() != nil {
+		return t.timeoutError()
+	}
 	if errors.Is(err, kvd.ErrConflict) {
 		// The cause is not wrapped, because a conflict would be reported as a destination that exists.
 		return fmt.Errorf("the destination is complete, but the older files of the source remain: %v", err)
