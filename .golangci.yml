@@ -79,7 +79,7 @@ linters:
         linters: [errcheck]
       - source: (^\s*(case )?|; )<- # A receive that only waits has no other form that staticcheck accepts.
         linters: [errcheck]
-      - path: _test\.go$|^(bench|cmd|demo|jepsen|test/(model|framework/tools)|internal/tools)/
+      - path: _test\.go$|^(bench|cmd|demo|jepsen|test/(model|e2e/testdata|framework/tools)|internal/tools)/
         text: libraries return errors
       - path: _test\.go$|^(bench|cmd|jepsen|internal|test)/
         text: drops the monotonic reading
