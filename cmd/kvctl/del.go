@@ -33,9 +33,9 @@ permission.
 
 In a writable cache namespace, the newest keys are deleted first. A checkpoint's
 completion marker thus leaves the bucket before the checkpoint's shards do. Only
-keys that were written concurrently through a cluster are deleted in parallel.
-The command stops with exit code 4 at a key that was rewritten in the meantime,
-because that key may be a completion marker.` +
+keys that were written concurrently are deleted in parallel. The command stops
+with exit code 4 at a key that was rewritten in the meantime, because that key
+may be a completion marker.` +
 			literalHelp + uploadHelp,
 		Example: `  kvctl del greeting
   kvctl del counter --if-version 41

@@ -467,7 +467,7 @@ func testBouncing(t *testing.T, fake *fakeverbs.Host) {
 	require.EqualValues(t, size, fake.Counters().BouncedBytes)
 }
 
-// A client of 256 nodes with eight devices stays within the figures of docs/reference/limits.md, even while
+// A client of 256 nodes with eight devices uses a bounded amount of registered memory, even while
 // it reads from all nodes at once into unregistered memory. One target plays all the nodes.
 func test256Nodes(t *testing.T, fake *fakeverbs.Host) {
 	const nodes, size = 256, 1 << 20

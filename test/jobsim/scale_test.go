@@ -58,7 +58,7 @@ var phases = []phase{
 }
 
 // TestLargeJobs runs the same job at three sizes, and checks that its cost grows no faster than its
-// hosts do. With -v, it prints the counts. "make test-scale" runs the sizes of docs/reference/limits.md.
+// hosts do. With -v, it prints the counts. "make test-scale" runs the sizes of docs/performance.md.
 func TestLargeJobs(t *testing.T) {
 	testutil.Slow(t)
 	largest := *largestJob
