@@ -248,16 +248,20 @@ func TestRenameKeepsAConcurrentWrite(t *testing.T) {
 	m := b.mount("", "--writable", "--max-age=1h")
 	shell(t, m.dir, "mkdir dir; printf old >dir/file; printf old >file")
 	b.server.SetFaults(s3test.Faults{Latency: 50 * time.Millisecond}) // separates the copy from the delete
-	for name, rest := range map[string]string{"file": "", "dir": "/file"} {
+	renameAndRewrite := func(name, rest string) error {
 		renamed := make(chan error, 1)
 		go func() { renamed <- syscall.Rename(m.path(name), m.path(name+"2")) }()
 		require.Eventually(t, func() bool { return b.objects()[name+"2"+rest] != "" }, time.Minute, time.Millisecond)
 		b.Put(name+rest, []byte("newer"))
-		require.NoError(t, <-renamed)
+		return <-renamed
 	}
+	require.NoError(t, renameAndRewrite("file", ""))
+	require.NotContains(t, m.log(), "WARN")
+	// A rewritten file may be a completion marker, so it stops the rename of its directory.
+	require.ErrorIs(t, renameAndRewrite("dir", "/file"), syscall.EIO)
+	require.Contains(t, m.log(), "stop its writer, and try again")
 	want := map[string]string{"file": "newer", "file2": "old", "dir/file": "newer", "dir2/file": "old"}
 	require.Equal(t, want, b.objects())
-	require.NotContains(t, m.log(), "WARN")
 }
 
 func TestURLMountsAreConsistentFromCloseToOpen(t *testing.T) {
