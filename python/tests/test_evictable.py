@@ -16,6 +16,7 @@ import pytest
 import kvd
 from cluster import SecureCluster, eventually
 from kvd._agent import batch as _batch
+from kvd._agent import connection
 
 MIB = 1 << 20
 MAX_WAIT = 6  # the seconds for which a call may wait for the cluster
@@ -468,6 +469,22 @@ def test_agent_hangs_before_the_put(evicting, caplog):
     assert evicting.stats().bypassed == 2 + hits.count(False)
     assert evicting.get("key", None) is None, "the job may have deleted it meanwhile"
     assert len(warnings_of(caplog)) == 1
+
+
+def test_deadline_does_not_rely_on_the_socket(evicting, monkeypatch):
+    """The kernel may end a socket's timeout late, so here it ends a minute late."""
+    new_socket = connection._new_socket
+    monkeypatch.setattr(connection, "_new_socket", lambda timeout: new_socket(timeout + 60))
+    assert not is_hit(evicting, ["old"])
+    agent = evicting.stats().agent_pid
+    os.kill(agent, signal.SIGSTOP)
+    try:
+        start = time.monotonic()
+        assert not is_hit(evicting, ["old"])
+        assert time.monotonic() - start < 30
+    finally:
+        os.kill(agent, signal.SIGCONT)
+    eventually(lambda: is_hit(evicting, ["old"]))
 
 
 def test_full_cluster_still_has_hits(nodes, job, caplog):

@@ -338,11 +338,18 @@ class Connection:
         response arrived quickly.
         """
         deadline = time.perf_counter() + _SPIN_SECONDS
-        while self._spin and not self._poller.poll(0) and time.perf_counter() < deadline:
+        while self._spin and time.perf_counter() < deadline:
+            if self._poller.poll(0):
+                break
             os.sched_yield()
+        else:
+            self._before_sleep()
         data = self._read_some(8192)
         self._spin = time.perf_counter() < deadline + _SPIN_SECONDS
         return data
+
+    def _before_sleep(self) -> None:
+        """Let a subclass limit the wait for a response that has not arrived yet."""
 
     def _read_some(self, limit: int, flags: int = 0) -> bytes:
         while True:

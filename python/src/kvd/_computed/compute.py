@@ -55,6 +55,11 @@ class _Connection(Connection):
     def _check_agent(self) -> NoReturn:
         raise HungError
 
+    def _before_sleep(self) -> None:
+        # Linux rounds the timeout of a socket up by as much as an eighth, but not that of a poll.
+        if not self._poller.poll(_DEADLINE_NS // 1_000_000):
+            raise HungError
+
     def look_up(
         self, keys: list[bytes], scope: Scope, is_first: bool
     ) -> tuple[memoryview, Response]:
