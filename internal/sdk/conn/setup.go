@@ -23,7 +23,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/internal/base/rawconn"
 )
 
 // A setupObserver records why the latest connection to one address could not be set up, and attaches that to
@@ -73,7 +72,7 @@ func (o *setupObserver) dial(ctx context.Context, addr string) (net.Conn, error)
 func (o *setupObserver) ClientHandshake(
 	ctx context.Context, authority string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	c, info, err := o.TransportCredentials.ClientHandshake(ctx, authority, rawconn.Wrap(raw))
+	c, info, err := o.TransportCredentials.ClientHandshake(ctx, authority, raw)
 	switch {
 	case err != nil:
 		o.failure.Store(&setupFailure{stepHandshake, err})

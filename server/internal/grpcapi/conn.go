@@ -13,7 +13,6 @@ import (
 	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/kvd-io/kvd/internal/base/connlimit"
-	"github.com/kvd-io/kvd/internal/base/rawconn"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
 
@@ -60,10 +59,9 @@ type connCredentials struct {
 }
 
 func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	socket := rawconn.Wrap(raw)
 	c := &conn{
-		Conn:            socket,
-		in:              readBuffer{source: socket},
+		Conn:            raw,
+		in:              readBuffer{source: raw},
 		unauthenticated: cc.srv.unauthenticated,
 		closed:          make(chan struct{}),
 		budget:          rate.NewLimiter(unauthenticatedBytesPerSecond, unauthenticatedBurstBytes),
