@@ -3,6 +3,8 @@ package server
 import (
 	"cmp"
 	"context"
+	"fmt"
+	"net"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -69,6 +71,10 @@ func (t coreTransport) SendHeartbeat(to raft.NodeID, hb raft.NodeHeartbeat) {
 func OpenCore(cfg CoreConfig) (*Core, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
+	}
+	// A Core reaches its peers by their IDs. Their addresses are made up, and must not be looked up or dialed.
+	cfg.Config.Dial = func(_ context.Context, addr string) (net.Conn, error) {
+		return nil, fmt.Errorf("dial %s: a simulated node has no network", addr)
 	}
 	n, err := newNode(cfg.Config.withDefaults(), cfg.BootID, simulation{
 		dialNode:          cfg.Dial,
