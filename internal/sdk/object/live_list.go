@@ -84,7 +84,7 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 		return f.origin.list(ctx, rules, q, yield)
 	}
 	q.Consistency = forRecords(q.Consistency)
-	m := merger{finder: f, query: q, batchSize: q.pageSize(), yield: yield}
+	m := merger{finder: f, query: q, batchSize: q.pageSize(), yield: yield, uploading: map[string]bool{}}
 	for !m.done {
 		// The caller's limit is ignored. A small page might hold only tombstones and yield nothing, and
 		// each further page of records starts a new listing of the origin.
@@ -122,6 +122,10 @@ type merger struct {
 	// batchSize is the number of pairs to confirm next. It starts at the caller's limit, so that testing
 	// whether a directory exists does not confirm all of its files.
 	batchSize int
+	// uploading has the dirty keys that the merger has passed, each followed by the delimiter. While MinIO
+	// writes or deletes an object, it lists the object's name as a directory, which no caller may see after
+	// its change has been acknowledged.
+	uploading map[string]bool
 }
 
 // A pair holds the record and the origin's item that have the same name. One of them may be nil.
@@ -267,10 +271,17 @@ func (m *merger) compare(pairs []pair) (differing []lookup) {
 // disagree on whether a subdirectory exists, resolve lists the subdirectory to find out.
 func (m *merger) resolve(ctx context.Context, p pair) (item Item, exists bool, err error) {
 	if p.record == nil {
-		return *p.listed, true, nil
+		exists = true
+		if p.listed.IsPrefix && m.uploading[string(p.listed.Key)] {
+			exists, err = m.hasKeys(ctx, p.listed.Key)
+		}
+		return *p.listed, exists, err
 	}
 	exists = !p.record.deleted
 	if !p.record.IsPrefix {
+		if p.record.Dirty && len(m.query.Delimiter) > 0 {
+			m.uploading[string(p.record.Key)+string(m.query.Delimiter)] = true
+		}
 		item = p.record.Item
 		if p.isUploaded() {
 			item.originTime = p.listed.ModTime
