@@ -32,7 +32,8 @@ To change these attributes of a key, copy the key onto itself.
 With --prefix, copy every key that starts with SOURCE, and replace that part of
 the key with DESTINATION. For example, kvctl cp --prefix a/ b/ copies a/x to
 b/x. Each key is copied atomically, but the set of keys is not. Keys that
-already match are not written again, so a second run resumes the first.` +
+already match are not written again, so a second run resumes the first. In a
+bucket, they are written again if the order of writes would otherwise change.` +
 			literalHelp + transferHelp + uploadHelp,
 		Example: `  kvctl cp s3://bucket/runs/100 s3://bucket/runs/best
   kvctl cp ckpt/200 ckpt/best --if-version 41
@@ -94,6 +95,7 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 			rename:    rename,
 			opts:      append(opts, core.IfSourceVersion(*sourceVersion)),
 			modifies:  slices.ContainsFunc([]string{"ttl", "content-type", "metadata"}, flags.Changed),
+			ifAbsent:  write.ifAbsent,
 			unordered: len(s.targets) > 0 && !s.isLocal(),
 			flush:     s.flushTargets,
 		}
@@ -162,6 +164,7 @@ type copier struct {
 	rename   bool
 	opts     []core.WriteOption
 	modifies bool // opts give the destination other attributes than the source
+	ifAbsent bool // opts forbid replacing the destination
 
 	unordered bool                                      // the source and the destination are separate targets
 	flush     func(context.Context, *core.Client) error // see flushTargets
@@ -236,8 +239,9 @@ func (c copier) listSources(j *job, prefix string, skipInvalid bool) ([]kvd.Item
 // inOrder copies or renames the items of core.Client.ListInWriteOrder. It stops at the first error, because
 // a later item may mark the earlier ones as complete.
 func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
+	order := newCopyOrder(j, dst)
 	err := core.CopyOldestFirst(items, func(it *kvd.Item, inWave core.WriteOption) error {
-		one := copier{opts: append(slices.Clip(c.opts), inWave), modifies: c.modifies}
+		one := copier{opts: append(slices.Clip(c.opts), inWave), modifies: c.modifies, ifAbsent: c.ifAbsent}
 		if c.rename {
 			// Only the version that is copied may be deleted, and the listing can name another.
 			source, err := j.client.Stat(j.ctx, it.Key)
@@ -247,7 +251,7 @@ func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
 			it.Version = source.Version
 			one.opts = append(one.opts, core.ModTime(it.ModTime), core.IfSourceVersion(source.Version))
 		}
-		err := one.resume(j.ctx, j.client, it.Key, append([]byte(dst), it.Key[len(src):]...))
+		err := one.resumeInOrder(j, order, it, append([]byte(dst), it.Key[len(src):]...))
 		if err != nil && !errors.Is(err, errUnchanged) {
 			return fmt.Errorf("%q: %w", it.Key, err)
 		}
@@ -264,6 +268,25 @@ func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
 		return err
 	}
 	return j.client.DeleteNewestFirst(j.ctx, items, func(it kvd.Item) { j.recordDeleted(1, it.Size) })
+}
+
+// resumeInOrder is like resume for a copy, but replaces an equal destination that is out of order.
+func (c copier) resumeInOrder(j *job, order *copyOrder, source *kvd.Item, dst []byte) error {
+	err := c.resume(j.ctx, j.client, source.Key, dst)
+	if errors.Is(err, errUnchanged) {
+		keep, err := order.mayKeep(source, dst)
+		if err != nil {
+			return err
+		}
+		if keep || c.ifAbsent {
+			return errUnchanged
+		}
+		order.add(source, justWritten)
+		_, err = c.copy(j.ctx, j.client, source.Key, dst)
+		return err
+	}
+	order.add(source, justWritten)
+	return err
 }
 
 // resume is like copy, but recognizes a destination that an interrupted run has written. With
