@@ -68,3 +68,21 @@ def test_changes_of_other_programs(client, key):
     client.put(f"{key}/marker", b"")
     cached.rm(root, recursive=True)
     assert not fresh.exists(root)
+
+
+def test_options_from_environment_variables(client, key):
+    def from_variables(**variables):
+        options = {}
+        fsspec.config.set_conf_env(options, {f"FSSPEC_KVD_{k}": v for k, v in variables.items()})
+        return fsspec.filesystem("kvd", **options["kvd"])
+
+    root = f"default/{key}"
+    fresh = from_variables(USE_LISTINGS_CACHE="false")
+    cached = from_variables(LISTINGS_EXPIRY_TIME="3600", MAX_PATHS="10")
+    client.put(f"{key}/a", b"")
+    assert len(fresh.find(root)) == len(cached.find(root)) == 1
+    client.put(f"{key}/b", b"")
+    assert len(fresh.find(root)) == 2
+    assert len(cached.find(root)) == 1
+    with pytest.raises(ValueError, match="use_listings_cache='sometimes'"):
+        from_variables(USE_LISTINGS_CACHE="sometimes")

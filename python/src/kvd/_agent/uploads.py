@@ -16,11 +16,9 @@ from typing import Any, NamedTuple, Protocol
 
 from .._base.exit import on_normal_exit
 from .._base.log import counted, log
-from .._errors import InvalidError
+from .._base.parse import parse_bool
 
 _VARIABLE = "KVD_WAIT_FOR_UPLOADS"
-_TRUE = ("1", "true", "t", "yes", "y", "on")  # as in the Go package internal/base/parse
-_FALSE = ("0", "false", "f", "no", "n", "off")
 _FIRST_REPORT_SECONDS = 1  # a shorter wait is silent
 _REPORT_SECONDS = 5
 
@@ -52,11 +50,7 @@ os.register_at_fork(after_in_child=_by_settings.clear)
 
 def is_wait_enabled() -> bool:
     """Report whether the environment lets a writer wait for its uploads when it ends."""
-    value = os.getenv(_VARIABLE) or "1"
-    word = value.strip().lower()
-    if word not in _TRUE + _FALSE:
-        raise InvalidError(f"{_VARIABLE}={value!r} must be 1 or 0")
-    return word in _TRUE
+    return parse_bool(_VARIABLE, os.getenv(_VARIABLE) or "1")
 
 
 def add(pool: Pool, version: int) -> None:

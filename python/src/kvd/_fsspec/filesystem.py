@@ -6,6 +6,7 @@ import inspect
 import os
 from typing import Any
 
+from .._base.parse import parse_bool
 from .._client import Client
 from .._errors import InvalidError
 from .changes import Changes
@@ -76,12 +77,19 @@ class KvdFileSystem(Changes):
         default_block_size: int | None = None,
         default_cache_type: str | None = None,
         writable: str | None = None,
-        use_listings_cache: bool | None = None,
-        listings_expiry_time: float | None = None,
-        max_paths: int | None = None,
+        use_listings_cache: bool | str | None = None,
+        listings_expiry_time: float | str | None = None,
+        max_paths: int | str | None = None,
         **options: Any,
     ) -> None:
         super().__init__(**options)
+        # fsspec passes the values of its variables, such as FSSPEC_KVD_MAX_PATHS, as strings.
+        if isinstance(use_listings_cache, str):
+            use_listings_cache = parse_bool("use_listings_cache", use_listings_cache)
+        if isinstance(listings_expiry_time, str):
+            listings_expiry_time = float(listings_expiry_time)
+        if isinstance(max_paths, str):
+            max_paths = int(max_paths)
         if use_listings_cache is None:
             use_listings_cache = listings_expiry_time is not None
         self._listings = ListingCache(use_listings_cache, listings_expiry_time, max_paths)
