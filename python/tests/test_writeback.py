@@ -94,16 +94,31 @@ def test_origin_objects_keep_their_attributes(remote, writable_s3, key):
     assert fs.metadata(path) == {"owner": "vision", "stage": "raw"}
 
 
-def test_fsspec_keeps_the_order_of_writes(runs):
+@pytest.mark.parametrize("call", ["copy", "mv"])
+def test_fsspec_keeps_the_order_of_writes(runs, call):
     fs, root = fsspec.filesystem("kvd"), runs.namespace
     names = ["b", "a", ".metadata"]
     for name in names:
         runs.put(f"tmp/{name}", b"data")
-    fs.mv(f"{root}/tmp", f"{root}/done", recursive=True)
-    files = sorted(runs.list(), key=lambda file: file.version)
+    getattr(fs, call)(f"{root}/tmp", f"{root}/done", recursive=True)
+    files = sorted(runs.list("done/"), key=lambda file: file.version)
     assert [file.key for file in files] == [f"done/{name}" for name in names]
+    assert wave_sizes(runs, "done/") == [1, 1, 1]
     fs.rm(f"{root}/done", recursive=True)
-    assert not any(runs.list())
+    assert not any(runs.list("done/"))
+
+
+def test_fsspec_copies_out_of_a_boundary(cluster, store, key, write):
+    write({"inner/a": b"a", "inner/b": b"b"})
+    url = f"file://{store}/{key}"
+    cluster.kvctl("namespace", "create", f"n{key}", f"--origin={url}/inner", "--writable")
+    fs = fsspec.filesystem("kvd", writable=url)
+    with pytest.raises(kvd.DeniedError):
+        fs.mv(f"{url}/inner", f"{url}/moved", recursive=True)
+    assert not fs.exists(f"{url}/moved")
+    fs.copy(f"{url}/inner", f"{url}/copy", recursive=True)
+    assert fs.cat(f"{url}/copy/b") == b"b"
+    fs.flush(f"{url}/copy")
 
 
 def wave_sizes(client, prefix):

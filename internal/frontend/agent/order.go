@@ -37,12 +37,13 @@ func (g writeGroups) get(name string) *core.WriteGroup {
 
 // writeOrder responds with the items of some keys, from the oldest to the newest, or deletes them in the reverse
 // order. The request's fields are a common prefix and the keys, which are separated by zero bytes. No name in an
-// origin has one. The client is moving or deleting them all, so the request fails if a boundary protects any.
+// origin has one. Unless the client only copies the keys, the request fails if a boundary protects any.
 //
 // The result of a listing is a list with the kvd.Item.JoinsWave of each item in that part of the response.
 func (c *conn) writeOrder(ctx context.Context) error {
 	var args struct {
 		Delete bool
+		Copy   bool
 		// Versions, if set, has the only version of each key that may be deleted, such as the one that a move
 		// has copied.
 		Versions []uint64
@@ -52,7 +53,7 @@ func (c *conn) writeOrder(ctx context.Context) error {
 	}
 	versions := map[string]uint64{} // zero stands for the listed version
 	for i, key := range strings.Split(string(c.req.field(1)), "\x00") {
-		if err := c.client.CheckBoundary([]byte(key)); err != nil {
+		if err := c.client.CheckBoundary([]byte(key)); err != nil && !args.Copy {
 			return err
 		}
 		versions[key] = 0

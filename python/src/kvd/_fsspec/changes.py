@@ -34,6 +34,9 @@ class Changes(Transfers):
     ) -> None:
         """Copy files.
 
+        Within a writable directory of a bucket, the files of a directory or a pattern are copied in
+        the order of their writes, so that a completion marker follows its checkpoint.
+
         If a directory contains names that kvd cannot serve, such as `a//b`, the call raises
         `InvalidError` and copies nothing, unless `skip_invalid` is set.
         """
@@ -49,9 +52,23 @@ class Changes(Transfers):
         pairs = _Planner(self).plan("copy", path1, path2, recursive, maxdepth)
         if recursive and not skip_invalid:
             self._check_complete(path1, pairs, _SKIP_REMEDY)
-        for ready in self._rounds(pairs):
+        rounds = self._rounds(pairs)
+        if len(rounds) == 1 and not isinstance(path1, list):
+            rounds = self._waves(rounds[0])
+        for ready in rounds:
             grouped = itertools.repeat(self._as_group(options))
             self._map(copy_file, *zip(*ready, strict=True), grouped)
+
+    def _waves(self, pairs: list[tuple[str, str]]) -> list[list[tuple[str, str]]]:
+        """Divide copies by the order in which their sources were written, if a bucket keeps it."""
+        if len(pairs) == 1 or not self._writes_back([path for pair in pairs for path in pair]):
+            return [pairs]
+        by_key = {self._split(source)[1]: (source, target) for source, target in pairs}
+        with self._resolve(pairs[0][0]) as (client, _):
+            keys = waves_oldest_first(client, list(by_key), copy=True)
+        waves = [[by_key.pop(key) for key in wave] for wave in keys]
+        # The rest are directories, and files that have been deleted since they were listed.
+        return [list(by_key.values()), *waves] if by_key else waves
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy a file. Within a namespace, a large file's bytes are shared and not transferred."""

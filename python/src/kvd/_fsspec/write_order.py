@@ -20,10 +20,15 @@ def new_group() -> str:
     return secrets.token_hex(8)
 
 
-def waves_oldest_first(client: Client, keys: Sequence[str]) -> list[list[str]]:
-    """Return the keys that exist, in the order of their writes, with concurrent ones together."""
+def waves_oldest_first(client: Client, keys: Sequence[str], copy: bool = False) -> list[list[str]]:
+    """Return the keys that exist, in the order of their writes, with concurrent ones together.
+
+    Raises:
+        DeniedError: The client may not delete a key, and `copy` is false.
+    """
     waves: list[list[str]] = []
-    for body, trailer in client._pool.stream(Op.WRITE_ORDER, _fields(keys), {}, client._scope):
+    args = {"copy": copy}
+    for body, trailer in client._pool.stream(Op.WRITE_ORDER, _fields(keys), args, client._scope):
         joins_wave = iter(trailer.get("result", ()))
         for info in decode_items(body):
             if not next(joins_wave, False):
