@@ -33,7 +33,8 @@ With --prefix, copy every key that starts with SOURCE, and replace that part of
 the key with DESTINATION. For example, kvctl cp --prefix a/ b/ copies a/x to
 b/x. Each key is copied atomically, but the set of keys is not. Keys that
 already match are not written again, so a second run resumes the first. In a
-bucket, they are written again if the order of writes would otherwise change.` +
+bucket, such a key is written again if it is out of order, unless you pass
+--if-absent.` +
 			literalHelp + transferHelp + uploadHelp,
 		Example: `  kvctl cp s3://bucket/runs/100 s3://bucket/runs/best
   kvctl cp ckpt/200 ckpt/best --if-version 41
@@ -274,11 +275,11 @@ func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
 func (c copier) resumeInOrder(j *job, order *copyOrder, source *kvd.Item, dst []byte) error {
 	err := c.resume(j.ctx, j.client, source.Key, dst)
 	if errors.Is(err, errUnchanged) {
-		keep, err := order.mayKeep(source, dst)
+		inOrder, err := order.addEqual(source, dst)
 		if err != nil {
 			return err
 		}
-		if keep || c.ifAbsent {
+		if inOrder || c.ifAbsent {
 			return errUnchanged
 		}
 		order.add(source, justWritten)

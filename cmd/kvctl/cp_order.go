@@ -38,14 +38,16 @@ func newCopyOrder(j *job, dst string) *copyOrder {
 	})}
 }
 
-// mayKeep reports whether target, which is equal to source, is newer than the copies of all earlier sources.
-func (o *copyOrder) mayKeep(source *kvd.Item, target []byte) (bool, error) {
+// addEqual records that target is equal to source, and reports whether it is newer than the copies of all
+// earlier sources.
+func (o *copyOrder) addEqual(source *kvd.Item, target []byte) (bool, error) {
 	ranks, err := o.ranks()
 	if err != nil {
 		return false, err
 	}
 	rank := ranks[string(target)]
-	return rank > o.add(source, rank), nil
+	earlier := o.add(source, rank)
+	return rank > earlier, nil
 }
 
 // add records the rank of a source's copy, and returns the highest rank among the copies of earlier sources.

@@ -77,7 +77,7 @@ def test_options_from_environment_variables(client, key):
         return fsspec.filesystem("kvd", **options["kvd"])
 
     root = f"default/{key}"
-    fresh = from_variables(USE_LISTINGS_CACHE="false")
+    fresh = from_variables(USE_LISTINGS_CACHE="false", MAX_PATHS="")
     cached = from_variables(LISTINGS_EXPIRY_TIME="3600", MAX_PATHS="10")
     client.put(f"{key}/a", b"")
     assert len(fresh.find(root)) == len(cached.find(root)) == 1

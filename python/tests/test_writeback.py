@@ -2,6 +2,7 @@
 
 import functools
 import json
+import os
 import re
 
 import fsspec
@@ -106,6 +107,15 @@ def test_fsspec_keeps_the_order_of_writes(runs, call):
     assert wave_sizes(runs, "done/") == [1, 1, 1]
     fs.rm(f"{root}/done", recursive=True)
     assert not any(runs.list("done/"))
+
+
+def test_fsspec_copies_files_of_unknown_order_together(runs, store, key, write):
+    write({f"data/{i}": b"data" for i in range(5)})
+    for path in (store / key / "data").iterdir():
+        os.utime(path, (1e9, 1e9))
+    fs, root = fsspec.filesystem("kvd"), runs.namespace
+    fs.copy(f"{root}/data", f"{root}/copy", recursive=True)
+    assert wave_sizes(runs, "copy/") == [5]
 
 
 def test_fsspec_copies_out_of_a_boundary(cluster, store, key, write):

@@ -72,9 +72,11 @@ func (c *conn) writeOrder(ctx context.Context) error {
 		return c.deleteNewestFirst(ctx, items, versions)
 	}
 	var joinsWave []bool
-	for _, item := range items {
+	for i, item := range items {
 		c.resp.appendItem(item, nil)
-		joinsWave = append(joinsWave, item.JoinsWave)
+		// A copy has no order to keep among files of unknown order, such as those of a dataset's upload.
+		unordered := args.Copy && i > 0 && item.WriteOrder == items[i-1].WriteOrder
+		joinsWave = append(joinsWave, item.JoinsWave || unordered)
 		c.resp.Result = joinsWave
 		if len(c.resp.buf) < partSize {
 			continue

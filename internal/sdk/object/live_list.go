@@ -123,8 +123,8 @@ type merger struct {
 	// whether a directory exists does not confirm all of its files.
 	batchSize int
 	// uploading has the dirty keys that the merger has passed, each followed by the delimiter. While MinIO
-	// writes or deletes an object, it lists the object's name as a directory, which no caller may see after
-	// its change has been acknowledged.
+	// writes or deletes an object, it lists the object's name as a directory. A listing must omit that
+	// directory, or a deleted name would seem to come back.
 	uploading map[string]bool
 }
 

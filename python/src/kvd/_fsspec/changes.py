@@ -53,8 +53,8 @@ class Changes(Transfers):
         if recursive and not skip_invalid:
             self._check_complete(path1, pairs, _SKIP_REMEDY)
         rounds = self._rounds(pairs)
-        if len(rounds) == 1 and not isinstance(path1, list):
-            rounds = self._waves(rounds[0])
+        if not isinstance(path1, list):
+            rounds = [wave for ready in rounds for wave in self._waves(ready)]
         for ready in rounds:
             grouped = itertools.repeat(self._as_group(options))
             self._map(copy_file, *zip(*ready, strict=True), grouped)

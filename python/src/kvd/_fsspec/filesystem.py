@@ -85,11 +85,11 @@ class KvdFileSystem(Changes):
         super().__init__(**options)
         # fsspec passes the values of its variables, such as FSSPEC_KVD_MAX_PATHS, as strings.
         if isinstance(use_listings_cache, str):
-            use_listings_cache = parse_bool("use_listings_cache", use_listings_cache)
+            use_listings_cache = parse_bool("use_listings_cache", use_listings_cache or "0")
         if isinstance(listings_expiry_time, str):
-            listings_expiry_time = float(listings_expiry_time)
+            listings_expiry_time = float(listings_expiry_time) if listings_expiry_time else None
         if isinstance(max_paths, str):
-            max_paths = int(max_paths)
+            max_paths = int(max_paths) if max_paths else None
         if use_listings_cache is None:
             use_listings_cache = listings_expiry_time is not None
         self._listings = ListingCache(use_listings_cache, listings_expiry_time, max_paths)
