@@ -101,8 +101,10 @@ type leaderTerm struct {
 	// began is when this leaderTerm started. Permits to write that earlier leaders granted are
 	// unknown to it, but were all requested before this time, which bounds when they expire.
 	began time.Time
-	// store accesses the state. It is nil if the state cannot be opened.
-	store *store
+	// store accesses the state. It is nil if the state cannot be opened, and openErr says why. Requests
+	// read store without a lock, so it is set before they can find the term.
+	store   *store
+	openErr error
 
 	// ctx is done once the term has ended.
 	ctx context.Context
@@ -181,6 +183,7 @@ func newLeaderTerm(cfg *Config, giveBack giveBackFunc, term uint64) *leaderTerm 
 		appending:  semaphore.NewWeighted(1),
 		cleaning:   semaphore.NewWeighted(1),
 	}
+	t.store, t.openErr = openStore(cfg.Settings.Stores, cfg.name())
 	t.ctx, t.end = context.WithCancel(cfg.Life.Context())
 	t.mu.requested = map[uint32]permitRequests{}
 	t.mu.stopping = map[uint64]int{}
@@ -189,9 +192,7 @@ func newLeaderTerm(cfg *Config, giveBack giveBackFunc, term uint64) *leaderTerm 
 
 // run renews the lease and saves the state until this leaderTerm ends.
 func (t *leaderTerm) run(ctx context.Context) {
-	var openErr error
-	t.store, openErr = openStore(t.cfg.Settings.Stores, t.cfg.name())
-	if openErr == nil {
+	if t.openErr == nil {
 		defer t.store.close()
 	}
 	var wg sync.WaitGroup
@@ -201,7 +202,7 @@ func (t *leaderTerm) run(ctx context.Context) {
 	wg.Go(func() {
 		t.renewals.run(t.ctx, t.cfg.renewInterval(), func(bool) error {
 			began := time.Now()
-			err := openErr
+			err := t.openErr
 			if err == nil {
 				err = t.renew(t.ctx)
 			}
