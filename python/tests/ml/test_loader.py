@@ -49,6 +49,9 @@ def test_importing_changes_nothing_in_pytorch():
         tables += _utils.collate.default_collate_fn_map, ForkingPickler._extra_reducers
         before = list(map(dict, tables))
         import kvd.torch
+
+        # kvd may say how its own class is sent to a worker.
+        del ForkingPickler._extra_reducers[kvd._agent.connection.Pool]
         assert list(map(dict, tables)) == before
     """
     subprocess.run([sys.executable, "-c", script], check=True)
