@@ -6,6 +6,7 @@ import pytest
 
 import kvd
 from cluster import dev_cluster, eventually, s3_server, write_files
+from kvd.fsspec import KvdFileSystem
 
 
 @pytest.fixture(scope="session")
@@ -65,7 +66,10 @@ def no_cluster(monkeypatch, tmp_path):
     monkeypatch.delenv("KVD_ENDPOINTS")
     monkeypatch.setenv("KVD_CACHE_DIR", str(tmp_path / "scratch"))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    # fsspec reuses a file system, whose clients keep the settings with which they were opened.
+    KvdFileSystem.clear_instance_cache()
     yield
+    KvdFileSystem.clear_instance_cache()
     shutil.rmtree(tmp_path / "scratch", ignore_errors=True)  # which ends the cache's process
 
 
