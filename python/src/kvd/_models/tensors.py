@@ -39,7 +39,8 @@ def empty(shape: int | Sequence[int], dtype: torch.dtype | None = None) -> torch
     The tensor is in shared memory, but not in /dev/shm, and forked children share it with their
     parent. It stays valid without a client or kvd's agent process, and is freed together with its
     last view. Each such tensor keeps a file descriptor open, so take views of one large tensor
-    instead of allocating thousands of small tensors.
+    instead of allocating thousands of small tensors. The memory counts toward a container's limit,
+    and `resize_` cannot enlarge the tensor.
 
     Raises:
         ExhaustedError: The host lacks the memory, or the process has too many open files.
@@ -71,7 +72,8 @@ def load_safetensors(
 
     On the CPU, the tensors are read directly into shared memory, which is not in /dev/shm, and
     forked children share the tensors with their parent. Each tensor is aligned to 64 bytes and has
-    its own storage. No tensor stays registered with an RDMA device or keeps a file open.
+    its own storage. No tensor stays registered with an RDMA device or keeps a file open. The memory
+    counts toward a container's limit, and `resize_` cannot enlarge a tensor.
 
     A tensor's memory is freed together with its last view. However, if the process has forked since
     the load, the memory is freed only once the neighboring tensors in the same block of shared
@@ -84,6 +86,11 @@ def load_safetensors(
     All files are read at one version of the model. Only the 32 KiB blocks that hold the headers and
     the chosen rows are transferred. To load a single file, the caller needs no permission to list
     the file's directory.
+
+    A directory must have exactly one model, which is either one `*.safetensors` file, or an index
+    such as `model.safetensors.index.json` with the shards that it lists. Hidden files are ignored.
+    If the directory also has a variant or an adapter, name the index or file that you want. All
+    tensors of the shards are loaded, even those that the index omits.
 
     Args:
         url: The URL of a `.safetensors` file, of the `.json` index of a model's shards, or of a
