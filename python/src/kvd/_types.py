@@ -174,7 +174,11 @@ class Stats:
     hits: int
     """Gets that returned a value, if the namespace evicts. Each key of a batch is one get."""
     misses: int
-    """Gets that found no value, if the namespace evicts. A failed get is neither hit nor miss."""
+    """Gets that found no value, if the namespace evicts. A failed get is neither hit nor miss.
+
+    An open file counts as a miss if its key is absent or a read raises `ChangedError`, and
+    otherwise as a hit when it is closed.
+    """
     bytes: dict[str, int]
     """Bytes of values by the transport that carried them, such as "verbs", "tcp" or "grpc"."""
     chunks: dict[str, int]

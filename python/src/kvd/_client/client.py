@@ -44,13 +44,18 @@ class Client(Reads, Writes, Revisions):
     """Reads and writes one namespace of a kvd cluster.
 
     A client can be shared by threads, inherited through fork, and pickled. A pickled client
-    includes the token, so keep it as secret as the token itself. A key is either `bytes` or a
-    `str`, which is encoded as UTF-8. Timeouts and other durations are seconds or a `timedelta`.
+    includes the token, so keep it as secret as the token itself. Clients with equal settings have
+    equal pickles, so `datasets.map` finds its earlier results. A key is either `bytes` or a `str`,
+    which is encoded as UTF-8. Timeouts and other durations are seconds or a `timedelta`.
 
     A client of a bucket that has no `revision` is called *live*. A live client sees the writes to
     its namespace immediately. It can miss a change that another program makes directly in the
     bucket, but for at most a minute, and only if the change was made after the client was created.
     For example, an object that is replaced at 12:00 may be read in its old version until 12:01.
+
+    A write that is interrupted, or raises `OutcomeUnknownError`, may still have been applied. An
+    interrupted call first waits briefly for its write to end, so that write can overtake your next
+    write only if the cluster is not answering.
 
     If an argument is omitted, it defaults to the environment variable that is named in parentheses.
 
@@ -79,7 +84,10 @@ class Client(Reads, Writes, Revisions):
             seconds, so that a job that uses `get_or_compute` can start during an outage. Later
             calls then try to connect, and raise the errors listed below. `namespace` must be a
             name, not a URL. If there are neither endpoints nor credentials for a cluster,
-            `get_or_compute` keeps its values in this host's local cache.
+            `get_or_compute` keeps its values in this host's local cache. The namespace is then
+            created on first use, and can have any name but "default". Gets, `stat`, `list` and
+            deletes work on this host's values. Other writes, copies, counters, locks and `wait`
+            raise `InvalidError`, because other hosts would not see them.
         transport: How values are read: "auto", "shm" (shared memory), "verbs" (RDMA), "tcp" or
             "grpc". Fallbacks to another transport are reported to the logger "kvd".
         require_rdma: Fail unless every reachable node can be read through an RDMA device.
@@ -213,9 +221,11 @@ class Client(Reads, Writes, Revisions):
         logs its progress. A process that exits normally waits in the same way for the clients that
         it has not closed, and exits with status 1 if the wait fails. Neither waits in a data
         loader's worker, or if the environment has KVD_WAIT_FOR_UPLOADS=0. Any other daemonic
-        process, such as a worker of `multiprocessing.Pool`, waits in each write instead.
+        process, such as a worker of `multiprocessing.Pool`, waits in each write instead, because
+        its parent kills it. The write then raises if the wait fails.
 
-        Both also wait for up to five seconds until the values of `get_or_compute` are stored.
+        Closing and a normal exit also wait for up to five seconds until the values of
+        `get_or_compute` are stored.
 
         The client is closed even if the call raises or is interrupted, and the cluster then keeps
         uploading. Memory views that the client has returned stay valid, and so do pickled copies
@@ -247,20 +257,49 @@ class Client(Reads, Writes, Revisions):
         """Return the value of each key, computing and storing the values that the cluster lacks.
 
         A value is `bytes`, a string, a number, a NumPy array, a PyTorch tensor, or a dictionary
-        from strings to values of these types. Each value is stored as a safetensors file. Both a
+        from strings to values of these types. Integers and elements may have up to 64 bits, and
+        tensors may also be bfloat16 or float8. Each value is stored as a safetensors file. Both a
         hit and a miss return the decoded form of that file, which is a contiguous copy that belongs
-        to the caller and has no gradient.
+        to the caller and has no gradient. A `bytearray` or `memoryview` comes back as `bytes`, a
+        NumPy scalar as an array, and any mapping as a `dict`. If two callers compute a key, the
+        first value stays.
 
-        In a namespace that evicts, the call does not wait until its values are stored. This client
-        and its copies in a loader's workers see them at once, and other clients a moment later. A
-        value that is not stored within five seconds is discarded.
+        In a namespace that evicts, the call does not wait until its values are stored. The agent,
+        which is the helper process of a process group, queues the values and stores them in
+        batches. `torchrun` gives each rank its own group. The queue has these rules:
 
-        If the cluster is down or full, or makes no progress for five seconds, the call computes the
-        values anyway, logs one warning, and counts the values in `Stats.bypassed`. Later calls skip
-        the cluster until a probe in the background succeeds. If the cluster is merely full, they
-        skip only the puts of values that are at least as large as a value that the cluster has
-        refused. A drop of a namespace that evicts counts as an outage once the job has used it. See
-        also the client's argument `allow_unavailable`.
+        - A call waits for the put of a value above 16 MiB. Calls also wait until a first put has
+          shown that the token may write.
+        - This client sees its queued values at once. So do its copies in a loader's workers, and
+          the process's other clients with the same settings. The writes, deletes and unlocks of
+          these clients first wait for the queue.
+        - Other clients and ranks see a value once it is stored, normally after about 0.1 seconds. A
+          value that is not stored within five seconds is discarded.
+        - The queue holds 64 MiB or 16,384 values, and fewer if a batch has waited for a second. If
+          the queue is full, a call waits while the cluster makes progress, and otherwise does not
+          store its values.
+        - The queue is discarded if the namespace is dropped, or if a successor replaces the
+          cluster. A job may get the values of a dropped namespace for another second.
+        - `close`, `stats` and a normal exit wait for the queue. Killing a worker loses no values,
+          but killing the agent loses its queue and its counters.
+
+        If the cluster is down or full, the call computes the values anyway, and counts them in
+        `Stats.bypassed`. To start a job during such an outage, give the client `allow_unavailable`.
+        An outage has these rules:
+
+        - A call gives up on the cluster once one request, or two together, have taken five seconds.
+          A large batch takes a request for each 16 MiB.
+        - Later calls skip the cluster until a probe in the background succeeds. If the cluster is
+          merely full, they skip only the puts of values that are at least as large as a value that
+          the cluster has refused. While puts fail, calls try to store one value per second.
+        - If the agent hangs, one call in each process waits for up to six seconds, and later calls
+          skip the agent until it answers. If the agent cannot be reached, calls try again after a
+          second.
+        - The logger "kvd" gets one warning for each outage. Failures within a minute of each other
+          count as one outage.
+        - A wrong token or a missing namespace is an error and not an outage, even if kvd finds it
+          in the background. But once the job has read from a namespace that evicts, it is an outage
+          if the namespace is dropped, or if the token is revoked or expires.
 
         Args:
             keys: The keys to look up. Each key must name everything that its value depends on. For
@@ -275,7 +314,8 @@ class Client(Reads, Writes, Revisions):
             device: The PyTorch device of the returned tensors.
 
         Raises:
-            DeniedError, UnknownNamespaceError: As for `get` and `put`.
+            DeniedError, UnknownNamespaceError: As for `get` and `put`. With a token that may only
+                read, every call that misses raises `DeniedError`.
             TypeError, InvalidError: `compute` changed its list, or returned the wrong number of
                 values, a tuple of batches, or a value that cannot be encoded. In these cases, and
                 if `compute` raises an exception, nothing is stored.
@@ -291,13 +331,16 @@ class Client(Reads, Writes, Revisions):
         """Take the exclusive, advisory lock of `key`. The key need not exist.
 
         The lock is not reentrant, so a caller that asks again for a lock that it holds waits for
-        itself. Waiting callers get the lock in the order of their calls. A suspended process is
-        skipped when its turn comes, but keeps the locks that it already holds.
+        itself. Waiting callers get the lock in the order of their calls, unless the servers elect a
+        new leader. A suspended process is skipped when its turn comes, which delays the next caller
+        by half a second. Such a process keeps the locks that it already holds. Mounts, and callers
+        that do not block, do not join the queue.
 
         The lock is renewed until it is released, the client is closed or the process exits. If
         someone else takes the lock over, this client's writes raise `LockLostError` until the lock
         is released. The writes of other clients on this host that have the same settings also raise
-        that error, because these clients share one lease.
+        that error, because these clients share one lease. None of these clients can write until
+        they have released their locks.
 
         Raises:
             InvalidError: The namespace has an origin.

@@ -209,7 +209,9 @@ class Reads(BaseClient):
 
         Version 0 stands for an absent key, so by default the call waits for the key to exist. The
         call may skip versions. For example, if the key is written twice in quick succession, the
-        call may return only the second version. It keeps waiting through outages of the cluster.
+        call may return only the second version. It can also miss a key that is created and deleted
+        immediately. A write through the cluster wakes the call right away. Under a URL, the call
+        also asks the bucket once per second. It keeps waiting through outages of the cluster.
 
         Raises:
             TimedOutError: `timeout` seconds have passed. The client's own timeout does not apply.

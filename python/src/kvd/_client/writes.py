@@ -180,6 +180,9 @@ class Writes(BaseClient):
         The value is an integer in decimal text. For example, adding 1 to `b"41"` stores `b"42"`. An
         absent key counts as 0, and `ttl` applies only if the call creates the key.
 
+        The addition is applied only once, even if kvd retries it. After `OutcomeUnknownError`, do
+        not repeat it yourself.
+
         Raises:
             InvalidError: The value or the sum is not a signed 64-bit integer, or the namespace has
                 an origin or is immutable. The other errors are the same as for `put`.

@@ -73,13 +73,28 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
     could otherwise have different samples at the same index. Without a cluster, `revision` must be
     an ID or a file, because each host has its own tags.
 
+    A dataset shows the ID of the revision that you named, even if it reads only a part. For
+    example, a dataset with the URL s3://b/data and the prefix "train/" shows the ID of all of
+    s3://b/data. The same files under the URL s3://b/data/train are a revision with another ID.
+
+    The dataset refuses a prefix with several splits, but checks only the 20 directories that are
+    nearest to the prefix. A sample or a class may well be named bullet_train, so a word such as
+    "train" counts as a split only in these cases:
+
+    - All names in a directory have such a word, or two names differ only in that word, as
+      images_train/ and images_val/ do.
+    - A directory's name is nothing but a split, as in data/train/, and there are samples outside
+      that directory. The class directories of an `ImageFolder` do not count.
+
     The dataset reports how long it waits for kvd, and how long it spends in `transform`; see
     `Stats.loaders`.
 
     Args:
         url: A URL such as "s3://bucket/prefix", or a `kvd.Client` of a URL or a namespace.
         keys: A prefix to list, or an iterable of keys or of results of `Client.list`. The files
-            under a prefix do not include hidden ones, such as .DS_Store, .git/HEAD or README.md.
+            under a prefix do not include hidden ones, such as .DS_Store, .git/HEAD or README.md. If
+            you pass keys and the bucket does not allow listing, the dataset has no revision, and
+            warns that its samples can change.
         transform: A function that is called as `transform(key, value)` and returns the sample. By
             default, the sample is the value itself. If the function raises an exception, the
             dataset raises a `BadSampleError` that names the key. However, errors of kvd, a system

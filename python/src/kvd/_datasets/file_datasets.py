@@ -180,14 +180,15 @@ class TarDataset(_IndexedDataset[T]):
 class JsonLinesDataset(_IndexedDataset[T]):
     """The JSON values in .jsonl or .ndjson files. Each line that is not blank is one sample.
 
-    If the files' names also end in .gz or .zst, the dataset reads the copies that `python -m
-    kvd.index --unpack` has stored under `index`, and needs kvd's extra [zstd]. Either all files
-    must be compressed, or none of them. For example, one dataset cannot have both a.jsonl and
-    b.jsonl.gz.
+    If the files' names also end in .gz or .zst, the dataset reads the copies that
+    `python -m kvd.index --unpack` has stored under `index`, and needs kvd's extra [zstd]. Either
+    all files must be compressed, or none of them. For example, one dataset cannot have both a.jsonl
+    and b.jsonl.gz. Compressed files need a `pattern` if their names lack .jsonl.
 
-    `python -m kvd.index` accepts lines that are not JSON only with `--allow-bad-lines`. Reading
-    such a line raises `BadSampleError`. The arguments and the other errors are the same as for
-    `TarDataset`, except that `views` has no effect.
+    The files must be UTF-8, with or without a byte-order mark. A file whose only line is an array
+    is refused. `python -m kvd.index` accepts lines that are not JSON only with `--allow-bad-lines`.
+    Reading such a line raises `BadSampleError`. The arguments and the other errors are the same as
+    for `TarDataset`, except that `views` has no effect.
     """
 
     __module__ = "kvd.torch"
@@ -203,10 +204,22 @@ class JsonLinesDataset(_IndexedDataset[T]):
 class ParquetDataset(_IndexedDataset[T]):
     """The rows of Parquet files, as the dictionaries that pyarrow's `to_pylist` returns.
 
-    A directory such as lang=en/ after the prefix adds a column, in this case "lang". Even if the
-    files have different schemas, each column has one type in the whole dataset. A column is None in
-    the rows of a file that lacks the column. A value that does not fit its column's type raises
-    `FormatError`.
+    An image of a dataset from the Hugging Face Hub is a dictionary of "bytes" and "path". A
+    directory such as lang=en/ after the prefix adds a column, in this case "lang". That column
+    holds integers if all its values are integers.
+
+    Even if the files have different schemas, each column has one type in the whole dataset. As in
+    pyarrow, the first file with values decides whether a column has text, integers or floats, which
+    time zone it has, and whether rows have `__index_level_0__`. The column gets the widest type of
+    that kind. A column is None in the rows of a file that lacks the column.
+
+    Two files conflict if no type fits a column in both, if each has a column that the other lacks,
+    or if a value does not fit its column's type. The indexer reports a conflict before it unpacks
+    anything. If the files were unpacked in separate runs, reading such a value raises
+    `FormatError`, which the loader never skips.
+
+    The files need a `pattern` if they have a suffix other than .parquet, .parq or .pq, or if a name
+    in their path begins with an underscore.
 
     The dataset reads the copies that `python -m kvd.index --unpack` has stored under `index`, and
     needs kvd's extra [parquet].
@@ -279,6 +292,15 @@ class TokenDataset(_FileDataset[T]):
     used. For example, with `length=4`, a file of 10 tokens yields two sequences, and its last two
     tokens are unused. If an .npy file has rows, it is an error if a sequence would cross from one
     row into the next.
+
+    Most tools record neither the type of the tokens nor the size of the header. These are the
+    arguments that each tool's files need:
+
+    - `numpy.save`: none.
+    - Megatron and datatrove: `dtype`.
+    - nanoGPT: `dtype`, and `pattern="train.bin"` to choose the split.
+    - dolma, whose .npy files have no header: `dtype` and `header=0`.
+    - llm.c: `dtype`, `header=1024`, and `pattern="*_train_*"` to choose the split.
 
     Args:
         url: The URL of a bucket or directory, or a client of that URL.

@@ -34,6 +34,10 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     To select the images, the dataset reads through all keys once. It does not keep the keys in
     memory, but only the ranges of the listing that it has selected.
 
+    The dataset compares its classes with the classes of the training split, which it finds by name,
+    such as train2017/ beside val2017/, or train/images/ beside val/images/. It also looks for
+    several splits under `root` as `Dataset` does, unless you pass `is_valid_file`.
+
     Args:
         url: As for `Dataset`.
         root: The directory that contains one directory for each class.

@@ -69,7 +69,9 @@ for _name in (
 class DataModule(_DataModule):
     """Creates the training loader once the ranks exist, and saves its state in checkpoints.
 
-    Resuming from a checkpoint that lacks the loader's state raises `InvalidError`.
+    Resuming from a checkpoint that lacks the loader's state raises `InvalidError`. So does a
+    checkpoint that was saved in the middle of an epoch's last step, which Lightning cannot repeat.
+    Lightning never returns to a finished epoch, even if a longer mixture has lengthened that epoch.
 
     A run that was stopped in the middle of an epoch, for example by `max_time`, resumes with the
     rest of that epoch. There is one exception. If a run has stopped because it reached `max_steps`,

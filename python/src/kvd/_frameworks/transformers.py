@@ -97,11 +97,13 @@ class Trainer(transformers.Trainer):
     each step of the optimizer has the same number of samples as before. For example, a job that ran
     on 8 ranks can resume on 4 ranks with twice the `gradient_accumulation_steps`. With
     `ignore_data_skip`, the loader's saved state is not used. `resume_from_checkpoint=True` selects
-    the `last_complete_checkpoint`.
+    the `last_complete_checkpoint`. If the length of a mixture may change, use `max_steps`. If you
+    set the Trainer's seed, give the loader the same seed.
 
     `evaluate` and `predict` take map-style datasets. They return the same results as a single
     process with the same `per_device_eval_batch_size` would. Both methods require all ranks to be
-    data-parallel.
+    data-parallel. `evaluate` leaves out bad samples, but `predict` fails on them, because its rows
+    would no longer match the dataset.
 
     Args:
         train_loader: Replaces `train_dataset`, `data_collator` and the arguments that begin with

@@ -40,14 +40,31 @@ class KvdFileSystem(Changes):
     As in object stores, a directory exists as long as it contains a file. A directory that was
     created with `mkdir` is visible only to this process until a file is written in the directory.
 
+    `exists`, `glob` and `walk` raise an error if they cannot find out the answer, or if the bucket
+    does not exist. A grant on s3://b/runs does not cover an object named "runs". While that
+    directory is empty, `exists` therefore raises `DeniedError` for it unless the directory is
+    `writable`, but `isdir` works.
+
     As with any `kvd.Client`, a file that another program replaces may be read in its old version
     for up to a minute. Asking fsspec for the file system again does not help, because fsspec reuses
     its instances. To see the new version immediately, call `invalidate_cache`.
 
-    A save that fails leaves the old file in place. A file is discarded if it is closed during an
-    exception that began after it was opened, unless it appends. A file that is never closed is
-    stored only if it appends or replaces nothing. Otherwise it is discarded, and the next call
-    raises `InvalidError`, or else the process fails when it exits.
+    A save that fails leaves the old file in place:
+
+    - A file that is closed during an exception that began after it was opened is discarded with a
+      warning, and the exception propagates.
+    - A file may be closed in an `except` or `finally` block for the end of its input. After
+      `StopIteration`, the file is stored. After `EOFError` or `queue.Empty`, it is discarded with
+      the `InvalidError` described below, so close it after the block.
+    - A file that is never closed, and replaces nothing, is stored when it is garbage-collected.
+    - A file that is never closed, and would replace another file, is discarded. The next call
+      outside an `except` block raises `InvalidError`, or else the process exits with status 1.
+    - A file that is opened for appending is stored in all of these cases, unless the `with` block
+      of `open` raises.
+    - A file that is written through `simplecache::` or a similar cache is discarded if its `with`
+      block raises, and is stored if you call `close` yourself.
+
+    Closing a file also syncs it, so you can ignore PyTorch's warning about fsync.
 
     `kvd://namespace@revision/key` reads one revision of a cache namespace, where the revision is an
     ID or a tag. The option `revision` selects a revision for all paths.

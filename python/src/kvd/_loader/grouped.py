@@ -24,9 +24,9 @@ class GroupedDataset(torch.utils.data.Dataset[T]):
 
     `kvd.torch.DataLoader` treats each group as one sample: it shuffles whole groups, gives each
     group to one rank, and counts its position in groups. The loader reads the members of the groups
-    in batches and ahead of their use. It refuses to resume if the groups have changed, and its
-    options `window` and `local` cannot be used with groups. If the loader skips a bad member, the
-    group keeps its other members.
+    in batches and ahead of their use. It reads a sample once for each group that has a part of the
+    sample. It refuses to resume if the groups have changed, and its options `window` and `local`
+    cannot be used with groups. If the loader skips a bad member, the group keeps its other members.
 
     As with a `Subset`, the indices are valid for only one revision of the dataset. To be able to
     resume, save that revision, for example with `Dataset.save_revision`.

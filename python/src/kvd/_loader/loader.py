@@ -52,24 +52,33 @@ class DataLoader:
 
     If the caller leaves an iteration early, with `break` or Ctrl-C, the next iteration of a
     shuffled loader is the next epoch, unless `set_epoch` selects another epoch. Until the next
-    iteration begins, `state_dict` still has the position in the unfinished epoch. A loader that
+    iteration begins, `state_dict` still has the position in the unfinished epoch. To make the next
+    iteration finish that epoch, call `loader.load_state_dict(loader.state_dict())`. A loader that
     does not shuffle starts again where the unfinished iteration started.
 
     An iteration that takes only one batch, such as `next(iter(loader))`, is called a *look*. After
-    a look, the next iteration begins with the same batch again. After three looks in a row,
-    iterating over a shuffled loader raises `InvalidError` until `set_epoch` is called. Iterating
-    also raises `InvalidError` if ranks take steps together while they are in different epochs.
+    a look, the next iteration begins with the same batch again, unless that batch is the whole
+    epoch. But `state_dict` counts the batch as used, so call `loader.set_epoch(loader.epoch)`
+    before you save. After three looks in a row, iterating over a shuffled loader raises
+    `InvalidError` until `set_epoch` is called.
+
+    If some ranks take more batches than others, or the ranks select different epochs, their samples
+    would overlap. A rank then raises `InvalidError` within 2 to 33 steps, provided that `group` or
+    `peers` has had a collective. To avoid the error, call `torch.distributed.barrier` and then
+    `set_epoch` on all ranks.
 
     A *bad sample* is a sample that its dataset fails to decode or transform, such as a truncated
     JPEG file. The loader replaces a bad sample with another sample, and marks the replacement in
     `padding`. The replacement does not depend on the number of ranks or workers. Errors of kvd, a
     system call, a GPU or a bucket's client library are never skipped. The iterator raises such an
-    error, and tries the same batch again when the caller asks for the next batch.
+    error, and tries the same batch again when the caller asks for the next batch. See
+    `kvd.BadSampleError` for the exact rules.
 
     If `collate_fn` raises an error and there is only one rank, the iterator continues with the next
     batch, as PyTorch's iterator does. With several ranks, the failed rank would then be one batch
     behind the others. The iterator therefore raises an error that is not an `Exception`, which
-    `except Exception` does not catch.
+    `except Exception` does not catch. The same happens after 100 bad replacements in a row. Decode
+    samples in the dataset's transform, and not in `collate_fn`, so that the loader can skip them.
 
     Creating the loader and calling `load_state_dict` are collectives, so all `peers` must make
     these calls. With NCCL, call `torch.cuda.set_device` first. Peers that list a dataset while it
@@ -79,9 +88,11 @@ class DataLoader:
     Args:
         dataset: Any map-style dataset. The loader finds kvd's datasets inside a `Mixture`,
             `GroupedDataset`, `Subset` or `ConcatDataset`. For any other dataset, the loader can
-            check only the length and, if the dataset has one, the string attribute `digest`. With
-            several ranks, a wrapper of your own that reads one of kvd's datasets must have a
-            `digest`.
+            check only the length and, if the dataset has one, the string attribute `digest`. The
+            loader cannot read ahead through a wrapper of your own, so prefer `Subset` and
+            `with_transform`. With several ranks, a wrapper that reads one of kvd's datasets must
+            have a `digest`, which identifies the dataset's `digest` and the indices that the
+            wrapper selects. The wrapped dataset then needs a `revision`.
         batch_size: The number of samples in a batch of one rank. With None, as in PyTorch, each
             sample is a batch by itself, and the batch size counts as one.
         shuffle: Use a different random order in each epoch.
@@ -99,7 +110,8 @@ class DataLoader:
         window: The number of bytes to shuffle at a time, for tar, JSON Lines, Parquet or token
             files that are larger than the cache. The datasets of a mixture share the window. The
             nodes fetch the next window while the job reads the current window, so use at most a
-            third of the cache. For example, use at most 100 GiB with a cache of 300 GiB.
+            third of the cache. For example, use at most 100 GiB with a cache of 300 GiB. Each
+            window consists of random parts of the files.
         local: As far as possible, give each sample of a step to a rank on the host that caches the
             sample, according to the nodes that exist when the loader is created. `group` must
             contain all of `peers`.
@@ -109,9 +121,10 @@ class DataLoader:
         allow_mixture_change: Accept the state of a shuffled `Mixture` that had other weights, had
             another length, or had fewer datasets. New datasets must come last. For example, a
             mixture of [a, b] can resume as [a, b, c], but not as [c, a, b]. Each dataset continues
-            where it was, and the epoch continues up to its new length. Each old dataset keeps its
-            share of `window`, so the share of a new dataset comes on top of `window`. A mixture
-            inside the mixture cannot change.
+            where it was, and the epoch continues up to its new length. A longer mixture lengthens
+            the state's epoch even if that epoch had ended, so begin your loop at `epoch`. Each old
+            dataset keeps its share of `window`, so the share of a new dataset comes on top of
+            `window`. A mixture inside the mixture cannot change.
         max_bad_samples: How many bad samples each rank may skip in one iteration; see `skipped`. A
             batch that exceeds the limit raises `BadSampleError` once. If the caller catches the
             error, it gets the same batch next, with the bad samples replaced, so that the ranks

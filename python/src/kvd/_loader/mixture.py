@@ -30,15 +30,16 @@ class Mixture(torch.utils.data.Dataset[T]):
 
     `kvd.torch.DataLoader` shuffles a weighted mixture by shuffling each dataset separately. In each
     epoch, every dataset continues where the previous epoch left it. The shares therefore still
-    hold, and no sample is repeated before its dataset is used up. To resume with a different
-    mixture, see the loader's `allow_mixture_change`.
+    hold, and no sample is repeated before its dataset is used up. Without `shuffle`, every epoch
+    has the same samples. To resume with a different mixture, see the loader's
+    `allow_mixture_change`.
 
     Any other loader, a wrapper, or a subclass that overrides `__getitem__` reads the mixture by
     index, so it can only reorder the samples that the unshuffled mixture has. If the unshuffled
     mixture repeats a sample, reading by index raises `InvalidError`. The reason is that the indices
     may come from `random_split`, whose parts would then overlap: the same sample could be in both
-    the training set and the validation set. You can still look at single samples before the first
-    repeat, such as `mixture[0]`.
+    the training set and the validation set. Split the datasets before you mix them instead. You can
+    still look at single samples before the first repeat, such as `mixture[0]`.
 
     Args:
         datasets: Map-style datasets, which may be mixtures themselves.
