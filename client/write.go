@@ -71,10 +71,11 @@ func writeResults(written []kvd.WriteResult, key func(i int) []byte) []Result {
 // Config.CallTimeout applies to each request. DeletePrefix needs permission both to read and to
 // write.
 //
-// In a namespace with an origin, DeletePrefix removes one key at a time, from the newest to the
-// oldest. A checkpoint thus loses its completion marker before it loses any of its data. If
-// DeletePrefix reaches a key that was rewritten during the call, it stops with [ErrConflict]. It
-// does not remove the names that [Client.List] omits.
+// In a namespace with an origin, DeletePrefix removes the keys from the newest to the oldest. Only
+// keys that were written concurrently are removed concurrently. A checkpoint thus loses its
+// completion marker before it loses any of its data. If DeletePrefix reaches a key that was
+// rewritten during the call, it stops with [ErrConflict]. It does not remove the names that
+// [Client.List] omits.
 func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (deleted int64, err error) {
 	return c.core.DeletePrefix(ctx, prefix)
 }
