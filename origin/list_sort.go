@@ -20,6 +20,10 @@ import (
 //
 // A run consists of blocks. Only their last keys stay in memory, and let a reader start after any key. A
 // listing that fits in one run needs no file.
+//
+// Keeping only the next keys of each scan would need no file, but a quadratic number of requests. A
+// driver has to declare that its store does not list in order, because most pages of such a listing
+// look sorted.
 
 const (
 	// runEntries is the number of entries that are sorted in memory. They take about 10 MB.

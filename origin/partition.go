@@ -24,6 +24,11 @@ import (
 // The price of the bound is that a directory with more than maxPartitions throttled entries counts
 // as throttled itself. Once its refusals stay within fewer entries, its partition is removed, and
 // the next refusals build narrower ones.
+//
+// Fixed partitions were rejected. Jobs cannot have their own limits, because they share fetches.
+// Limits for each directory would never find the rate of a dataset with a thousand classes, and
+// limits for each top-level directory would tie together all of datasets/. Reconsider the learned
+// partitions if more than eight prefixes of a namespace are often throttled at once.
 
 const (
 	maxPartitions = 8

@@ -39,6 +39,9 @@ import (
 //
 // The ID does not end in a slash, because a bucket with a hierarchical namespace would keep a folder
 // for each upload after its objects are gone.
+//
+// A multipart upload to a hidden name, followed by a move, would need fewer requests. It was
+// rejected because the emulator that the tests use supports neither.
 
 const (
 	maxComposeSources = 32

@@ -23,6 +23,8 @@ import (
 // hold the message, not even in a wrapped error: it is logged here, and then dropped.
 //
 // Services also echo credentials, so everything that a service has sent is redacted first.
+//
+// The message is withheld even from an operator.
 
 // Messages says where the messages of an object store's error responses go. The zero value discards
 // them.

@@ -28,8 +28,33 @@
 // upload began. A Stream then begins another if it can still produce the parts, and otherwise fails with
 // ErrOvertaken. Dropping the condition instead would let a late completion replace a newer object.
 //
+// Python reports ErrOvertaken as OriginConflictError, because callers would conclude from
+// ConflictError that their own condition has failed.
+//
 // A role that may only write cannot inspect a key. Its requests have no condition, like those of the AWS
 // SDKs, and a change whose caller has set one is denied.
+//
+// A writer asks the origin for each lookup and listing, and starts the local cache only to read.
+// Listings have no metadata, so only the writing process remembers a modification time that a
+// program has set.
+//
+// # Rejected alternatives
+//
+// If every change were applied at most once, a save would fail whenever the request for a new file
+// was lost. A multipart upload could be repeated safely, but some services ignore its condition.
+//
+// Skipping the inspection in general was rejected. Without a condition, a late request could undo
+// an acknowledged write. If the client assumed that every key is new, it could not tell an older
+// object from a newer one after a failure.
+//
+// There are other ways to let a program go back into the parts that were sent, but each has a flaw.
+// Keeping all parts would slow checkpoints to the speed of the local disk. The page cache may have
+// dropped the parts. Completing the upload would publish half a file. If a part were replaced, a
+// late request could restore the old one.
+//
+// After another host has changed a large log, a mount's open descriptors of that log can only
+// append. Comparing the whole log would download it each time, and failing the writer would let
+// tail -f stop a job. Reconsider this if buckets come to support appends.
 //
 // This package is not public: it may change in any release.
 package direct

@@ -36,6 +36,9 @@ import (
 //
 // The file system releases the lock of a writer that has crashed, and the next writer uses and
 // removes its lock file.
+//
+// A permanent lock file would keep an empty directory from disappearing. If the lock were an
+// exclusive create, only a timer could free it after a crash.
 
 const (
 	lockName = layout.TempPrefix + "lock"

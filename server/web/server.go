@@ -9,6 +9,17 @@
 // nodes itself. Only an operator's token can run the health checks, so with any other token the command
 // treats each silent server as a possible outage.
 //
+// The page shares its health checks and its diagnosis with "kvctl status", so the two agree. It
+// says whether a job waits only if kvd's loader has measured the training loop's own wait. A
+// loader's workers run ahead of the loop, so they can be busy without delaying it, and can seem
+// idle while it starves. The wait of other loaders is not measured, because a sampler is not called
+// when a wait begins, and wrapping PyTorch's iterators would change private methods for the whole
+// process. Reconsider that if PyTorch offers a hook.
+//
+// The metrics need no token, because Prometheus would otherwise hold one that can read every
+// namespace. They show a namespace's ID in place of its URL, since a hash would let anyone confirm
+// a guess.
+//
 // This package is not public: it may change in any release.
 package web
 

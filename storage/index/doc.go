@@ -8,6 +8,9 @@
 // A [Writer] builds an index from sorted entries, and a [Sorter] from entries in any order. A
 // [Reader] reads one through a [File]. A [View] is a range of its keys.
 //
+// For names like ImageNet's, an index takes about 35 bytes per key, of which up to 2 are in inner
+// blocks. A leaf has 4 KiB.
+//
 // The keys of an index are relative to its base, the URL of a directory. An entry's hash covers its
 // whole URL, so indexes with different bases agree on the ID of a [Revision].
 //

@@ -29,6 +29,12 @@ import (
 //
 // Anyone can write such a file, so it is not an index, whose summaries a reader has to trust. Its
 // reader checks each entry and builds an index of its own.
+//
+// Two alternatives were rejected. Saving the index itself would let the file open at once, but its
+// sums would have to be trusted, and damage would appear in the middle of a job. Reconsider that if
+// users move revisions of hundreds of millions of objects. Importing revision files into the
+// catalog would need a second kind of ID, a quota, a quorum, and a rule for who may read old
+// versions.
 
 const (
 	fileMagic = "kvd revision"

@@ -75,6 +75,8 @@ type Attributes struct {
 // User metadata is dropped along with the entity tags. In S3 it never outlives the contents that it
 // was written with, so programs use it to describe them. For example, a backup program that finds
 // its own hash in the metadata would take an edited file for unchanged, or for corrupt.
+//
+// All user metadata is dropped, because nobody can list the names under which programs keep hashes.
 func (a Attributes) AfterEdit() Attributes {
 	return Attributes{ContentType: a.ContentType, Headers: a.Headers}
 }

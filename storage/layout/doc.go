@@ -65,4 +65,10 @@
 // A table is an array of home buckets followed by overflow buckets, in one region. A key's home
 // bucket is the high word of KeyHash.Hi * Buckets, and its fingerprint is the low 16 bits of
 // KeyHash.Hi.
+//
+// # Rejected alternatives
+//
+// A sequence lock for each bucket would need two READs, and would block readers while the writer is
+// paused. The checks that replace it send about one miss in 10,000 to gRPC. Cuckoo and hopscotch
+// hashing both move entries, so a reader could miss a key in both places.
 package layout

@@ -5,6 +5,13 @@
 // with a bucket that has the jobs' files and the cluster's state, and looks only at what a user can
 // see: results of calls, exit statuses, health, the bucket and the files on the disks.
 //
+// A ledger records each write, and which events would excuse its loss. For example, losing both
+// holders of a file without warning is an excuse. A preemption with 30 seconds of notice is not,
+// unless another event gets in the way.
+//
+// The test of large jobs checks only how its counts grow. Exact counts would depend on the order of
+// goroutines, and every change of a protocol would alter them.
+//
 // A seed chooses a scenario: a fleet, jobs, and rounds of overlapping events. In each round, the
 // jobs run while the events happen. Once those have ended, the jobs that they have spared must save
 // and flush a checkpoint without help. Then an operator answers the alarms that are justified, and

@@ -11,6 +11,9 @@ import (
 
 // Private is the host's file system, like vfs.Default, except that other users have no access to the
 // files and directories that it creates, whatever the umask.
+//
+// A umask would also hide the files that jobs write to a file:// store. A private data directory is
+// not enough, because a node cannot change the mode of a Kubernetes volume.
 var Private vfs.FS = privateFS{vfs.Default}
 
 // privateFS creates each file before vfs.Default opens it. Changing the mode afterwards would be too

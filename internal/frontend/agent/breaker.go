@@ -29,6 +29,9 @@ import (
 //   - While puts fail, calls skip all but one value a second, the trial. A lack of room says nothing about smaller
 //     values, since one value may exceed a quota that the others fit into. So only values that are at least as large
 //     as a refused one are skipped then.
+//
+// The breaker is in the agent, because in Python it would cost more than the get itself. Python
+// keeps only a deadline, so that an agent that hangs cannot hang the job.
 
 const (
 	probeInterval = time.Second

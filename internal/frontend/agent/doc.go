@@ -1,6 +1,12 @@
 // Package agent serves the Go SDK to the Python package over a Unix socket. It requires Linux. See
 // docs/design/clients.md for the design.
 //
+// Python clients with equal settings share one SDK client, but must inherit nothing outdated from
+// it. For each new Python client, the agent therefore checks that the same namespace still serves
+// the URL, and disregards its cached metadata. A loader's workers, and the file systems that fsspec
+// reuses, skip this step. Each connection has its own credentials. The socket is in a private
+// directory, and each end checks the other's user.
+//
 // # Protocol
 //
 // The protocol's other half is python/src/kvd/_agent/connection.py. Both sides ship in one wheel, but a

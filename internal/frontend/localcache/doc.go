@@ -16,6 +16,11 @@
 // If the directory has been deleted, the new process has another cluster ID. [Handle.Lost] reports that, and the
 // caller opens the URL again.
 //
+// The cache is in /var/tmp by default, because home directories are often small and shared. A
+// user's caches divide their budgets by looking at each other's directories. The names of those
+// directories omit the host's name, which changes with each container. The settings are environment
+// variables, because flags would suggest that each mount has its own.
+//
 // # Credentials
 //
 // What is cached belongs to the user, so hits need no credentials, and the process has none. It makes each request to
@@ -51,4 +56,13 @@
 //  2. Only the holder of a directory's lock changes or removes it.
 //  3. No directory is used from two hosts. See hosts.go.
 //  4. No build changes the data of a build that could not read it afterward. See generations.go.
+//
+// # Rejected alternatives
+//
+// A cache for each URL would multiply the budget. A cache for each identity would protect nothing
+// from the user who owns all the files. One cache for the whole host would hold all users'
+// credentials. Reconsider this if users run more caches than their memory allows.
+//
+// If the client fetched the data or signed the requests, each miss would cost another copy or
+// another round trip.
 package localcache

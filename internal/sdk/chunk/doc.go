@@ -36,6 +36,8 @@
 //  8. If the node fails or hangs, callNodes sends the part to the next best. Package owner decides
 //     when to give up.
 //
+// A part is small if it is under 16 KiB. Getting its data in the node's answer saves a round trip.
+//
 // Suppose that a node evicts a chunk between steps 3 and 4 and reuses its memory. The client READs
 // another chunk's bytes, finds that the key or a checksum does not match, and continues with step 5.
 // Clients therefore take no locks or leases, and one that dies cannot pin a node's memory.

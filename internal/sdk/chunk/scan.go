@@ -18,6 +18,17 @@ import (
 // scan if it is long, and fewer than maxScans others are comparable in length. Any other interval is a sample.
 // A large sample is worth reading ahead too, but only for as long as each read begins where the previous one
 // has ended.
+//
+// A reader that skips forward by recurring distances, as the safetensors library does, is a scan
+// too if one connection could transfer each gap within the origin's latency. Python reads a large
+// value in blocks, of which the first would look like a sample, so it announces where its read ends
+// (Stream.Expect).
+//
+// Three alternatives were rejected. Fetching a large block after every seek, as s3fs does, would
+// make samples and columns fetch many times their size. One read-ahead that tolerates short seeks
+// is not enough, because a tensor can exceed any distance, and a checkpoint needs several scans. If
+// only the nodes read ahead, a full cache could decline the chunks, and would then fetch them
+// twice.
 
 const (
 	// minScan is the growth from which a leading interval is a scan, and from which

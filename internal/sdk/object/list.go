@@ -15,6 +15,16 @@ import (
 	"github.com/kvd-io/kvd/origin"
 )
 
+// Each page of a listing involves every shard. The client asks each node for a number of keys in
+// proportion to its shards, so the replies end close together, and few keys are read twice. Only
+// after the caller has finished the first page does the client request larger pages and read one
+// page ahead, so a listing that stops early wastes little.
+//
+// Values of up to 1 KiB travel in the pages, because the node has already read them with their
+// keys. The client gets any value that a page lacks, as it must from an older node. A namespace
+// that evicts sends no values in pages, because its evictor must learn which values were really
+// used.
+
 const (
 	// listPageSize is the number of items in a page of a listing.
 	listPageSize = 1000

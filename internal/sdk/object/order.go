@@ -30,6 +30,13 @@ import (
 //  3. A write with a record takes the position of a later write in the log if that position is
 //     earlier. For example, a log file may be uploaded after a checkpoint that was written later.
 //     Records thus always keep the order of the log.
+//
+// Among objects that have no record, breaking a tie costs a HEAD request for each object. Objects
+// of the same second remain unordered if another program wrote them.
+//
+// Refusing to rename files of unknown order was rejected, because that would refuse almost any
+// directory that another program has uploaded. Reconsider how directories are renamed if buckets
+// come to rename a prefix atomically.
 
 // parallelWriteIDs is the number of objects whose write IDs a direct namespace requests at once.
 const parallelWriteIDs = parallelDeletes

@@ -34,6 +34,13 @@ import (
 //
 // A live client takes the first two steps before it reads a directory that another namespace writes
 // (Store.AwaitExternal). It cannot read that namespace's changes until they are in the origin.
+//
+// A possible loss does not hold up a listing. A lost cluster leaves no record of where it had
+// writes, so it would otherwise stop every dataset in the namespace.
+//
+// Without a quorum, nobody knows which writes await upload, so a revision can lack them. If the
+// directory has been written through the cluster, the client therefore first gives the upload
+// queues five seconds to elect their leaders.
 
 // quorumTimeout outlasts an election. If the upload queues do not answer within it, the client checks whether
 // it may do without them.

@@ -16,6 +16,12 @@ import (
 	"github.com/kvd-io/kvd/rdma"
 )
 
+// A late request is moved to another node only on evidence that its node is slow. While a request
+// waits for the origin, or for the memory and drives of a busy host, the node sends heartbeats.
+// Over TCP, the client also keeps waiting for as long as the kernel sees data move on the
+// connection. Likewise, a session that is slow to open does not count as a failure if the node has
+// sent anything meanwhile.
+
 const (
 	// lateAfter is how long a request may take before its node is probed.
 	lateAfter = 100 * time.Millisecond

@@ -59,6 +59,10 @@
 // its clients are never fenced. Its locks do wait for the lease. No version from the old cluster
 // matches a new value, because the successor's logs start at other indexes (meta.InitialIndex).
 //
+// A client starts a write to such a namespace again in the successor, unless the write was made
+// under a lock or the old cluster may have applied it. Repeating such a write could bring back a
+// value that has been replaced since.
+//
 // # Why two clusters never upload at once
 //
 // Suppose that cluster A sends record 7 at time T, and cluster B takes over by creating record 8.
@@ -166,4 +170,6 @@
 // would have to report a possible loss even after a flush, or miss a real one.
 //
 // Clusters that run at once cannot share a state. They share a listing through a revision file.
+//
+// Reconsider the lease if two clusters have to write to one prefix at once.
 package state

@@ -19,12 +19,17 @@
 // A READ uses process_vm_readv, so the processes of a fabric must belong to one user and one PID
 // namespace. They may be killed at any time, but one that is stopped can block the others.
 //
+// The devices count READs, bytes and their own CPU time, so a test does not have to believe what
+// kvd reports about itself.
+//
 // # Rejected alternatives
 //
 // A fake behind a Go interface would skip the C wrappers, and release builds could not use it. A thread
 // in each process that serves READs would spend the node's CPU time, which a device does not. Without the
 // hardware, a vendor's limits and timings would be guesses that tests then enforce. A huge page does not
 // count as one page of a budget, because results would depend on the settings of the test machine.
+//
+// Reconsider these devices if CI gets RDMA hardware.
 package fakeverbs
 
 import (

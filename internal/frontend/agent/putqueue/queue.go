@@ -4,6 +4,9 @@
 // collects the values of all callers into batches. A batch is sent once it is full, once it has lingered for a
 // moment, or once a caller waits for it.
 //
+// The queue is in the agent and not in Python, because a loader ends its workers without warning.
+// Ordering it after other clients' deletes would need tombstones.
+//
 // A queued value can overtake a delete. For example, a job queues a value, an operator deletes its key, and then the
 // batch is sent. The Queue limits that harm, and its own size, with these invariants:
 //

@@ -1,4 +1,8 @@
-"""Measures where a dataset spends its time. internal/frontend/agent/meter.go reads the results."""
+"""Measures where a dataset spends its time. internal/frontend/agent/meter.go reads the results.
+
+The clocks are in shared memory, so the agent also sees a read that is still blocked. Only the
+training loop's waiting shows whether a job is held up, and the workers' waiting shows why.
+"""
 
 from __future__ import annotations
 

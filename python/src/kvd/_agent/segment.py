@@ -3,6 +3,14 @@
 A *segment* is a memfd, so it does not count against /dev/shm and cannot outlive its users. It
 belongs to this process, and no client or agent owns it. internal/frontend/agent/segment.go has the
 protocol with which an agent *fills* it.
+
+Several alternatives were rejected:
+
+- Tensors that the agent allocates would belong to one SDK client, and reads through any other would
+  need a copy.
+- Views of one buffer can be misaligned, and each would keep the whole model in memory.
+- A segment for each tensor would take thousands of registrations, and get no huge pages.
+- Mapping tensors privately, or keeping freed segments, can hold a second model's worth of memory.
 """
 
 from __future__ import annotations

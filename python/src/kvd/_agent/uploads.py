@@ -3,6 +3,8 @@
 The agent answers each change with a version that stands for the client's changes so far. This
 module keeps the highest one for each client, and also for the process, because a client may be
 garbage-collected long before the exit. A child process starts with none.
+
+Python keeps the version itself, because a client can outlive its agent.
 """
 
 from __future__ import annotations

@@ -38,6 +38,16 @@
 // Shared memory is the exception: a node cannot take back a mapping that a process already has. It
 // can only warn about processes that still map the memory of an earlier run ([WatchStaleMappings]).
 //
+// # The member list
+//
+// Every client needs the list of members, and has a session with each node that it reads. A session
+// therefore announces only the list's version, at most once a second, and the client fetches the
+// list from one node. In a larger cluster, a cache node also waits longer between two lists.
+//
+// Sending only the changes would make every node keep a history. If only a few sessions carried the
+// list, a client would fall behind with those few nodes. Reconsider this for thousands of hosts, or
+// for members that change all the time.
+//
 // # Invariants
 //
 //   - When a session ends for any reason, the node closes its connections, even if the client has

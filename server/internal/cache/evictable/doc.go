@@ -34,6 +34,22 @@
 // stay (owners.go), so the owner serves those values again when it returns. It also has the old chunks of the
 // requested values, but no record names them, so nobody asks for them.
 //
+// # Room
+//
+// A node's memory and drives hold the same chunks. Its capacity for a namespace is therefore the
+// larger of two amounts: the namespace's fair share of the working drives, and the memory that the
+// namespace has or can still get. The evictor keeps a namespace within its quota, within fifteen
+// sixteenths of the nodes' total capacity, and within the servers' room for records.
+//
+// A node reserves room for a whole value when the first chunk arrives. If there is none, the node
+// refuses the value instead of dropping another, and the evictor frees room for that size on each
+// node. A value above 64 MiB, or a stream of unknown size, gets its room chunk by chunk, and
+// continues on another owner if necessary. A node drops values by itself only if its memory is
+// fuller than it had estimated, or if others take space faster than the evictor frees it.
+//
+// When a record is removed, the owner releases its chunks within two seconds. Chunks that were
+// never committed are released when their writer aborts, or has not renewed them for a minute.
+//
 // # Invariants
 //
 //  1. The record alone says which value a key has. An eviction or a loss is a delete of one version in the key's
@@ -44,4 +60,11 @@
 //  3. Chunks never move, so a change of the members loses none.
 //  4. Everything but the records is advisory. A node that restarts forgets which values were in use, and which
 //     chunks it had yet to release. That costs hits, or space until their owners next reconcile.
+//
+// # Rejected alternatives
+//
+// If the nodes reported missing chunks instead of the client, each shard would get many reports for
+// one batch. Block reports, as in HDFS, would make an owner read its drives, because their index
+// has no keys. Releases in the Raft log would grow without bound for an absent owner. Without any
+// releases, a replaced value would keep its room for hours.
 package evictable

@@ -38,6 +38,13 @@
 // Running all jobs on the leader was rejected. It would make heartbeats unnecessary, but every
 // change of leader would restart the jobs, and Raft leaders move for many harmless reasons.
 //
+// A listing does not divide its prefix into ranges of keys, because that would lose keys in an
+// object store that does not list in order. A prefix without objects gets no revision.
+//
+// A part of a revision's ID tells which prefix the revision covers. A job of the kind find copies
+// that prefix's entries from another namespace, or else lists the prefix and compares the result
+// with the ID.
+//
 // In the local cache, a job has the credentials of its origin.Requester. No other requester joins it,
 // and it stops when that one is removed. After a restart, it resumes when its client repeats the
 // request. The leader has no credentials with which to take a job over, so it deletes the job instead.

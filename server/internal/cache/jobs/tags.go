@@ -21,6 +21,10 @@ import (
 // about tags consults all namespaces that contain its URL. It needs rights only in the caller's own, which are
 // rights on that URL.
 //
+// For example, a tag on s3://b/data/ still works for a team that is later granted
+// s3://b/data/train/. The team's first use of the tag copies its part of the index into its own
+// namespace, and so needs a quorum.
+//
 // Two catalogs cannot change atomically. If two clients create the same tag for different revisions while a
 // boundary is being added, both may succeed. Readers then get an error until someone deletes the tag, which
 // removes both.

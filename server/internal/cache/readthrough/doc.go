@@ -7,6 +7,11 @@
 // owner by rendezvous hashing over the nodes that they can reach, and a node serves whatever it is
 // asked for. Failover therefore needs no agreement, and a disagreement costs only a duplicate read.
 //
+// A node keeps its place in the ranking of owners even if it loses its data directory, because its
+// cache drives may still have its chunks. A rebuilt server inherits its predecessor's place, and a
+// cache node derives its place from its host name and address. A failed drive still counts toward
+// its node's capacity, so that chunks do not move away and back.
+//
 // A node has two tiers: the arena, which is memory that clients read with one-sided RDMA READs, and
 // the disk tier. A client calls Fetch when it cannot read a chunk from the arena by itself.
 //
@@ -42,6 +47,18 @@
 //
 // Protecting slots with leases was rejected. Chunks are immutable, so a checksum detects every
 // premature reuse without a round trip, and a client that dies cannot pin memory.
+//
+// In step 2, a read of a drive that hangs for a second counts as a miss. In step 3, a node that has
+// not prefaulted its arena faults in the memory for a large miss while it waits for the origin.
+// Afterwards, those page faults would compete with the responses for the CPUs.
+//
+// # Hints
+//
+// A job that shuffles within windows tells the owners which chunks to prefetch and which to release
+// (see docs/design/chunks.md). One process sends a request for every 4 MiB that it prefetches, and
+// for up to 1,024 chunks that it releases. A node serves at least 64 prefetches of a namespace at a
+// time. If a node gets a hint in place of an owner that is still connected, it passes the hint on
+// to that owner.
 //
 // # Other protocols
 //

@@ -42,6 +42,9 @@
 // A [Reader] finds a piece's holders and asks one after another for each chunk. It serves pulls,
 // uploads to the origin, and the cache in package readthrough, through which clients read.
 //
+// An upload needs the checksum of a part before it sends the part. A holder combines the CRCs of
+// the chunks that it has received (crc.go), so it usually does not have to read the part twice.
+//
 // # Deleting copies
 //
 // The leader never sends a request to delete a file, because a node that was down would miss it.

@@ -38,6 +38,11 @@ import (
 // because [Directory.CheckQuorum] fails after its commit. If the client retries that write, the
 // retry must pass CheckCopies again. Notices and revocations name a log index, so that a holder can
 // ignore a notice that arrives after its revocation.
+//
+// Two alternatives were rejected. Sending notices whenever the queue is empty would cover a crash
+// of the servers, but would add a revocation to each append. Reconsider that if operators commonly
+// kill servers and rely on the cache nodes' exit status. Dropping the uploaded pieces before the
+// servers stop would need no notices, but would empty the cache at every restart.
 
 // A noticeSet has the notices and revocations that one request carries, by their senders.
 type noticeSet map[*leader]*kvdv1.UploadNotice

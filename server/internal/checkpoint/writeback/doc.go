@@ -39,6 +39,28 @@
 //     write nor flush. Its timeline names the cluster and the latest rollback at the time it was
 //     opened.
 //
+// # Refusals
+//
+// Later changes wait for a change that the origin refuses, so no refusal may block a queue for
+// good. The origin's driver classifies each error, and kvd responds in one of three ways.
+//
+// It repeats the request with backoff after no response, a server error, throttling, a wrong
+// digest, or rejected credentials that have worked before. If the request is visible, the task
+// first inspects the key again. kvd also corrects a wrong region, omits a storage class that the
+// origin refuses, and repeats a failed condition for the key's new version unless that is a
+// conflict.
+//
+// It begins another multipart upload, and sends all parts again, if the upload or one of its parts
+// is missing. It also does so if another writer has overtaken the completion, if the completion has
+// a wrong digest, or if the origin has refused the completion four times although its condition
+// holds. If the origin refuses to copy a part, kvd sends the bytes instead, unless only a source
+// that has changed had them.
+//
+// It reports any other refusal in flushes and health checks, with the key and the cause, and keeps
+// trying. That includes denials, a missing or full bucket, unusable encryption keys, and requests
+// that are invalid, too large or not implemented. The health check also names any failing change
+// that is ten seconds old.
+//
 // # Overviews
 //
 // Each of these files begins with an overview of its protocol:

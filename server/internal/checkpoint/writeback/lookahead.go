@@ -13,6 +13,8 @@ import (
 // the condition of a delete, so only that inspection protects an object that another program has written. In
 // a series of deletes, each task therefore inspects its key while the previous delete is in flight. It still
 // sends its own delete only when its turn has come, and repeats an inspection that is no longer recent.
+//
+// kvd does not use a service's bulk delete.
 
 // inspectAhead inspects the key of a delete once the delete before it has its turn. It does nothing if the task
 // is not waiting for a delete. Errors are left to the next inspection.

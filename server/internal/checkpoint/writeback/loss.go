@@ -54,6 +54,11 @@ import (
 // quorum loss, so nobody knows which writes are missing. It is recorded in the namespace's record, and
 // fails all flushes until it is acknowledged. It does not fail the writes of new clients, so that
 // jobs can restart.
+//
+// Three alternatives were rejected. If every flush failed until a loss was acknowledged, a job
+// could not restart unattended. If the acknowledgment ended the fence, a surviving rank could then
+// write its completion marker. And if a rollback discarded all later changes, one job's loss would
+// become every job's.
 
 const (
 	// listedChanges is the number of changes that the plan of a rollback lists.

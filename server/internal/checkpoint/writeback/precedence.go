@@ -37,6 +37,9 @@ import (
 // at once replaces the file through this cluster. The write ID marks such a timestamp, which counts
 // only if the object was modified too close to the change for the origin's clock to decide.
 //
+// If the request that wrote an object took seconds, its timestamp looks like that of a slow clock.
+// A change within the next two seconds is then reported as a conflict.
+//
 // If the change's client had seen the object's version, or has relied on it, the object counts as
 // earlier unless the same evidence shows it to be later. The version alone proves nothing, because
 // a bucket derives it from the bytes: it stays the same if the other writer stores the same bytes

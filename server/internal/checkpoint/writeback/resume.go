@@ -20,6 +20,10 @@ import (
 // bytes, and a late completion was approved for this same change. If the upload has been aborted
 // or has expired, the origin says so, and the task starts a new one (task.checkUpload). So it does if
 // another program has written the key in the meantime, after which S3 refuses the upload.
+//
+// A multipart upload keeps its original settings, such as its encryption key. A new leader
+// therefore begins another upload once before it reports a refusal, so that correcting --store and
+// restarting also helps the uploads in progress.
 
 // recordInterval is how often a task records the parts that it has sent. Recording each part by
 // itself would rewrite the change's record thousands of times.

@@ -45,6 +45,9 @@ import (
 // After the second stage, the node stops serving requests, and Service.Drain fails the parts that
 // it is uploading for other nodes.
 //
+// The node serves last saves only for a limited time, because a job could otherwise keep the queue
+// from ever being empty.
+//
 // The node waits for uploads as long as they make progress. If they make none for
 // Config.FlushTimeout, Service.Flush gives up and returns the backlog.
 //

@@ -27,6 +27,9 @@ import (
 //   - A merged change, because its After does not cover everything that preceded its last write.
 //   - A log, because later files may depend on its earlier lines.
 //   - A directory marker, because a file system cannot remove a directory together with its files.
+//
+// A bulk call has only some of its files in flight at a time, which would form a chain of small
+// waves. All of its writes therefore count as having begun with the call.
 
 // upgradeCheckInterval is how often a leader asks whether all servers know of spans.
 const upgradeCheckInterval = 30 * time.Second

@@ -109,4 +109,7 @@
 // clocks of all nodes, and a cache node its own and the servers'. We do not stop a node whose clock
 // is wrong, as CockroachDB does. That costs a replica, and kvd's consistency does not depend on
 // wall clocks.
+//
+// With a single server there is no majority of clocks, so a cache node refuses a token that has
+// expired by either its own clock or the server's.
 package membership

@@ -26,6 +26,10 @@ import (
 //  1. Any two boundaries are equal or disjoint, so all callers find the same namespace for a URL.
 //  2. A namespace owns no key in a directory that is excluded from it, so all changes of an object are in one
 //     upload queue. Package ownership has the protocol by which it gives up a directory for a new boundary.
+//
+// Simpler rules were rejected. If a URL above a boundary were refused, one grant would end every
+// listing and flush of the bucket. If a writer could go on above a new boundary, its open files
+// would fail. If a boundary ended with its last grant, a revocation would wait for uploads.
 
 // A boundary is a URL, and the token or the namespace that makes it one.
 type boundary struct {

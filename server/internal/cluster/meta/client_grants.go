@@ -23,6 +23,9 @@ import (
 // nobody access.
 //
 // Creating the token again must not undo an operator's revocation of it. Client.replacing keeps the two apart.
+//
+// A grant on a name may be given before the namespace exists, so it cannot be bound to the
+// namespace's ID instead. Revoking whole tokens would stop jobs that never used the name.
 
 var errTokensChanging = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 20*time.Millisecond,
 	"another request is changing tokens; try again")

@@ -18,6 +18,8 @@ import (
 // The meta group therefore numbers the drops of writable names, and remembers the latest drop of
 // each name. A gateway learns the latest number when it starts, and is fenced in every name that has
 // a higher one.
+//
+// A gateway learns that number without a token, because a shared gateway has none at first.
 
 // maxDrops bounds the record of drops, which every node keeps. Beyond it, the oldest drops are merged
 // into one that matches any name. That fences the gateways that are older still, which is safe.

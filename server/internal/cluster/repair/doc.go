@@ -50,4 +50,10 @@
 // damage can rarely be confined to a shard. Repairing single entries, as in "Protocol-Aware
 // Recovery for Consensus-Based Storage" (Alagappan et al., FAST 2018), would transfer less data and
 // tolerate damage on several nodes at once, but would need changes to Raft.
+//
+// Reconsider that choice if servers come to hold so much data that a second one is likely to be
+// damaged during a rebuild.
+//
+// Distrusting a node's log after every crash was rejected too, because two nodes could then not
+// resume without the third.
 package repair

@@ -21,6 +21,12 @@ import (
 // which counts as a loss of every key under their common directory. The record may thus report too
 // much, but never too little. The losses of one writer in one rollback are summarized first, which
 // affects nothing outside that writer's directory.
+//
+// A summary is resolved only by an acknowledgment.
+//
+// A rollback discards its changes and records their keys in one log entry, so that a crash can
+// neither hide a loss nor invent one. The cluster's state includes this record, so a rollback waits
+// while the state is unreachable.
 
 // maxLossBytes limits the encoded size of the unresolved losses, and that of the resolved ones. It
 // is enough for the names of a thousand files.

@@ -20,4 +20,11 @@
 // shard from the oldest record on, like the hand of CLOCK. It remembers the last use of as many
 // values as its memory allows. Any other value is cold if it is old enough and the winning
 // simulation has cold values. A namespace with a billion values thus follows FIFO in place of LRU.
+//
+// Under LRU, the least recently used eighth of the values is cold. In a fixed subset, a value is
+// cold once it has been idle for 2.5 epochs. The history of uses may take a 32nd of the heap.
+//
+// No node sees a one-sided read, so clients report their reads, after 20 ms or more. clock.go
+// explains how the policy dates such a read. A report that arrives between two shards' parts of a
+// batch can make the first part look too old, which costs hits.
 package policy
