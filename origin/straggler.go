@@ -16,9 +16,7 @@ import (
 //
 // The second request is never canceled in this way, so an object that is always slow costs only the
 // first wait. A budget keeps a bucket that has become slow as a whole from getting much more load.
-//
-// A read is sent again only after at least 0.25 seconds, and not while its directory is throttled.
-// After the first ten repeats, the budget allows 2% more requests.
+// A read is not sent again while its directory is throttled.
 
 const (
 	// A read is a straggler if it has waited for its next progressBytes for stragglerFactor times

@@ -20,11 +20,10 @@ import (
 // An error response has a status, a code, a request ID and a message. The first three go into the
 // error. The message is free text that names the accounts, roles and policies of whoever owns the
 // credentials, and a node's errors reach its tenants in many ways. A node's errors therefore never
-// hold the message, not even in a wrapped error: it is logged here, and then dropped.
+// hold the message, not even for an operator or in a wrapped error: it is logged here, and then
+// dropped.
 //
 // Services also echo credentials, so everything that a service has sent is redacted first.
-//
-// The message is withheld even from an operator.
 
 // Messages says where the messages of an object store's error responses go. The zero value discards
 // them.

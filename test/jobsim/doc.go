@@ -5,13 +5,6 @@
 // with a bucket that has the jobs' files and the cluster's state, and looks only at what a user can
 // see: results of calls, exit statuses, health, the bucket and the files on the disks.
 //
-// A ledger records each write, and which events would excuse its loss. For example, losing both
-// holders of a file without warning is an excuse. A preemption with 30 seconds of notice is not,
-// unless another event gets in the way.
-//
-// The test of large jobs checks only how its counts grow. Exact counts would depend on the order of
-// goroutines, and every change of a protocol would alter them.
-//
 // A seed chooses a scenario: a fleet, jobs, and rounds of overlapping events. In each round, the
 // jobs run while the events happen. Once those have ended, the jobs that they have spared must save
 // and flush a checkpoint without help. Then an operator answers the alarms that are justified, and
@@ -33,6 +26,13 @@
 //	cleanup_test.go   many short jobs, and what they leave behind
 //	scale_test.go     a job on many hosts, and how its cost may grow
 //	counts_test.go    what that job counts
+//
+// A ledger records each write, and which events would excuse its loss. For example, losing both
+// holders of a file without warning is an excuse. A preemption with 30 seconds of notice is not,
+// unless another event gets in the way.
+//
+// The test of large jobs checks only how its counts grow. Exact counts would depend on the order of
+// goroutines, and every change of a protocol would alter them.
 //
 // The scenario depends only on the seed. The order of goroutines and the nodes' random choices do
 // not, so a failure that needs a narrow race may take several runs (-count) to repeat. With -v, the

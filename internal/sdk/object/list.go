@@ -15,10 +15,8 @@ import (
 	"github.com/kvd-io/kvd/origin"
 )
 
-// Each page of a listing involves every shard. The client asks each node for a number of keys in
-// proportion to its shards, so the replies end close together, and few keys are read twice. Only
-// after the caller has finished the first page does the client request larger pages and read one
-// page ahead, so a listing that stops early wastes little.
+// Only after the caller has finished the first page of a listing does the client request larger
+// pages and read one page ahead, so a listing that stops early wastes little.
 //
 // Values of up to 1 KiB travel in the pages, because the node has already read them with their
 // keys. The client gets any value that a page lacks, as it must from an older node. A namespace

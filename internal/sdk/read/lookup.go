@@ -8,10 +8,6 @@ import (
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-// Over TCP, a get can ask by key instead of by address. Gets do so only while the addresses that
-// they know keep turning out to be overwritten. If every get asked by key, concurrent gets would
-// lose their shared request, and large values would need another copy.
-
 const (
 	// maxCandidates covers the worst case, in which every slot of an index bucket matches the key's
 	// fingerprint.

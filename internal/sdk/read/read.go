@@ -279,7 +279,8 @@ func (r *readCall) attempt(rt *session.Route) verdict {
 //
 // A server-side lookup takes one round trip, like the READ of a current location, whereas an outdated
 // location takes two. Lookups are therefore better while other clients overwrite the keys. Otherwise
-// READs are, because concurrent gets send them as one request.
+// READs are, because concurrent gets send them as one request. A lookup of a large value would also
+// need another copy.
 func (r *readCall) prefersKey(s *session.Session, loc location) bool {
 	return s.Query != nil && loc.Length <= defaultQueryResponse-layout.AnswerHeaderSize && r.byKey.Load() > 0
 }

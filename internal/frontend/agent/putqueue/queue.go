@@ -5,10 +5,10 @@
 // moment, or once a caller waits for it.
 //
 // The queue is in the agent and not in Python, because a loader ends its workers without warning.
-// Ordering it after other clients' deletes would need tombstones.
 //
 // A queued value can overtake a delete. For example, a job queues a value, an operator deletes its key, and then the
-// batch is sent. The Queue limits that harm, and its own size, with these invariants:
+// batch is sent. Preventing that would need tombstones. The Queue instead limits the harm, and its own size, with
+// these invariants:
 //
 //  1. A value is neither sent nor returned by GetMany once MaxAge has passed since it was added, or once its scope
 //     has ended. The put of a batch is canceled at the same time.
