@@ -18,17 +18,23 @@ import (
 // RDMA is never encrypted. Whoever turns on TLS expects that values do not cross the network in the clear, so a
 // node with TLS uses RDMA only if a setting asks for it.
 
-var errRDMAWithheld = fmt.Errorf("%w: the node has TLS, and RDMA is not encrypted; "+
-	"to use RDMA anyway, start the node with --transports shm,verbs,tcp", rdma.ErrUnsupported)
-
 // withheldRDMA takes the place of the verbs transport, and refuses to start it in either direction. It still
 // finds the host's device, so that the cluster's health can say why the device is unused.
 type withheldRDMA struct{ verbs.Provider }
 
-func (withheldRDMA) NewTarget(rdma.TargetConfig) (rdma.Target, error) { return nil, errRDMAWithheld }
+func (w withheldRDMA) NewTarget(rdma.TargetConfig) (rdma.Target, error) { return nil, w.refusal() }
 
-func (withheldRDMA) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) {
-	return nil, errRDMAWithheld
+func (w withheldRDMA) NewInitiator(rdma.InitiatorConfig) (rdma.Initiator, error) {
+	return nil, w.refusal()
+}
+
+// refusal says why the transport does not start. It names the flag only if there is a device for it to turn on.
+func (w withheldRDMA) refusal() error {
+	if !w.HasDevice() {
+		return fmt.Errorf("%w: this host has no RDMA device that the node may use", rdma.ErrUnsupported)
+	}
+	return fmt.Errorf("%w: the node has TLS, and RDMA is not encrypted; "+
+		"to use RDMA anyway, start the node with --transports shm,verbs,tcp", rdma.ErrUnsupported)
 }
 
 // readTransports records what the settings say about the choice of transports.

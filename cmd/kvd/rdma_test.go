@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/rdma"
+	"github.com/kvd-io/kvd/rdma/verbs"
 )
 
 func TestNodeWithTLSWithholdsRDMA(t *testing.T) {
@@ -28,12 +29,21 @@ func TestNodeWithTLSWithholdsRDMA(t *testing.T) {
 		s.readTransports(fs)
 		providers, err := s.providers(nil)
 		require.NoError(t, err)
-		verbs := providers[1]
-		_, isWithheld := verbs.(withheldRDMA)
+		provider := providers[1]
+		_, isWithheld := provider.(withheldRDMA)
 		require.Equal(t, withheld, isWithheld, args)
 		if withheld { // A node also reads from its peers, which may offer RDMA.
-			_, err = verbs.NewInitiator(rdma.InitiatorConfig{})
+			_, err = provider.NewInitiator(rdma.InitiatorConfig{})
 			require.ErrorIs(t, err, rdma.ErrUnsupported)
 		}
 	}
+}
+
+// On a host without a device, the flag that turns RDMA on would be a remedy that does not work.
+func TestWithheldRDMAWithoutADeviceAdvisesNoFlag(t *testing.T) {
+	withheld := withheldRDMA{verbs.Provider{Devices: []string{"no_such_device"}}}
+	_, err := withheld.NewTarget(rdma.TargetConfig{})
+	require.ErrorIs(t, err, rdma.ErrUnsupported)
+	require.ErrorContains(t, err, "no RDMA device")
+	require.NotContains(t, err.Error(), "--transports")
 }
