@@ -18,6 +18,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/rdma"
@@ -25,7 +26,6 @@ import (
 	"github.com/kvd-io/kvd/rdma/tcp"
 	"github.com/kvd-io/kvd/server"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
-	"github.com/kvd-io/kvd/server/internal/shared/proposal"
 	"github.com/kvd-io/kvd/server/servertest"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
@@ -195,12 +195,20 @@ func TestStopAfterFailureDuringReplicaRemoval(t *testing.T) {
 	testutil.Eventually(t, "node 2 leads its shards", func() bool {
 		return n.Replica(2).ServedTerm() != 0 && n.Replica(4).ServedTerm() != 0
 	})
-	// A command from a newer version fails the Raft host, as a log write error would.
+	// A command from a newer version fails the Raft host, as a log write error would. It goes straight
+	// to the group, because proposal.Submit would refuse it.
+	newer, err := proto.Marshal(&kvdv1.Command{Format: 1000})
+	require.NoError(t, err)
 	ctx, cancel := context.WithTimeout(context.Background(), testutil.WaitTimeout)
 	defer cancel()
-	_, _, err := proposal.Submit(ctx, n.Life, 2, n.Replica(2).Raft, &kvdv1.Command{Format: 1000})
+	_, _, err = n.Replica(2).Raft.Propose(ctx, newer)
 	require.Error(t, err)
-	require.Error(t, <-n.Fatal())
+	select {
+	case err := <-n.Fatal():
+		require.Error(t, err)
+	case <-ctx.Done():
+		require.Fail(t, "the node did not fail")
+	}
 
 	conn := c.Nodes[0].Cluster.Peers.ConnTo(2)
 	rpcErr := make(chan error, 1)
