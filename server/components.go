@@ -209,6 +209,7 @@ func (n *Node) newAPI() *grpcapi.Server {
 		Audit:             n.access.Audit,
 		Exporter:          n.access.Exporter,
 		Requesters:        n.cfg.Requesters,
+		IsCacheNode:       n.cfg.isCache(),
 		Members:           n.cluster.Members,
 		Gossip:            n.cluster.Gossip,
 		Disk:              n.cluster.Disk,

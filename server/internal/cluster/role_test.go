@@ -49,6 +49,21 @@ func TestCacheNodeServesClients(t *testing.T) {
 	})
 }
 
+// A client sends no write before it has the stream's header, so none can be in flight when a cache node stops.
+func TestCacheNodeRefusesWriteStreams(t *testing.T) {
+	servertest.Virtual(t, func(t *testing.T) {
+		c := servertest.Start(t, 1, 1)
+		i := c.AddCacheNodes(1)[0]
+		stream, err := kvdv1.NewKVClient(c.Conns[i]).Write(t.Context())
+		require.NoError(t, err)
+		header, err := stream.Header()
+		require.NoError(t, err)
+		require.Nil(t, header)
+		_, err = stream.Recv()
+		servertest.RequireReason(t, err, kvdv1.ErrorDetail_REASON_NO_REPLICA)
+	})
+}
+
 func TestCacheNodeChecksTokens(t *testing.T) {
 	servertest.Virtual(t, func(t *testing.T) {
 		c := servertest.StartAuth(t, 3, 1, func(cfg *server.Config) { cfg.Auth.AllowPlaintext = true })

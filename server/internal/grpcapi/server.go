@@ -85,6 +85,8 @@ type Config struct {
 	Audit   *audit.Log
 	// Requesters is nil unless the node reads origins with the credentials of its clients.
 	Requesters *origin.Requesters
+	// IsCacheNode is set if the node never has a replica.
+	IsCacheNode bool
 
 	Activity *activity.Recorder
 	Members  *membership.Manager

@@ -70,6 +70,11 @@ type streamedWrite struct {
 // REASON_NOT_READY after the result of every executed write has been sent, so a write without a
 // result had no effect.
 func (s kvService) Write(stream kvdv1.KV_WriteServer) error {
+	// A client that knows no leader tries every node. If a cache node accepted the stream and then
+	// stopped, the client could not tell that its writes had no effect.
+	if s.cfg.IsCacheNode {
+		return errNoReplicas
+	}
 	overload := s.cfg.Limiter.Overload()
 	// Send the response header right away, so that the client can distinguish a stream that never
 	// started from one that broke later.
@@ -209,6 +214,8 @@ var (
 	errEmptyFrame  = rpcerr.Invalid("write frame contains no write")
 	errStreamFull  = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_EXHAUSTED, 20*time.Millisecond,
 		"stream has reached its limit of %d writes in flight; wait for results", MaxStreamWrites)
+	errNoReplicas = rpcerr.New(kvdv1.ErrorDetail_REASON_NO_REPLICA,
+		"a cache node has no replica of any shard, so writes need a server")
 )
 
 // start begins one streamed write, with the same semantics as the unary RPC. It
