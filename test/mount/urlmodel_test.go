@@ -143,8 +143,8 @@ func (s kvctlSession) kvctl(ctx context.Context, command string, args ...string)
 	args = append([]string{command, "--token-file", s.tokenFile}, args...)
 	out, err := exec.CommandContext(ctx, kvctlBin, args...).Output()
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
-		reads := command == "get" || command == "ls"
-		return nil, frontEndError(string(exit.Stderr), reads && exit.ExitCode() == exitNotFound)
+		mayFindNothing := command == "get" || command == "ls" || command == "flush"
+		return nil, frontEndError(string(exit.Stderr), mayFindNothing && exit.ExitCode() == exitNotFound)
 	}
 	return out, err
 }
@@ -209,7 +209,15 @@ func (s kvctlSession) Delete(ctx context.Context, key string) error {
 	return s.do(ctx, "del", key, "--writable")
 }
 
-func (s kvctlSession) Flush(ctx context.Context) error { return s.do(ctx, "flush", "") }
+// Flush accepts the report that the cluster has never had a write under the URL, which the SDK's flush does not
+// make. The model still checks afterwards that the bucket has every write.
+func (s kvctlSession) Flush(ctx context.Context) error {
+	err := s.do(ctx, "flush", "")
+	if errors.Is(err, kvd.ErrNotFound) {
+		return nil
+	}
+	return err
+}
 
 func (s kvctlSession) Tag(ctx context.Context, name string) (string, error) {
 	out, err := s.run(ctx, "tag", "", name, "--output=json")
