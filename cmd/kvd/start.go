@@ -108,6 +108,9 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 		return err
 	}
 	defer stopChaos()
+	// The log shows the flags' values, and these two defaults depend on other flags and on the host.
+	s.Prefault = cfg.Prefault
+	s.HugePages = cfg.HugePages
 	logEffective(log, fs)
 	budget := cfg.Memory
 	heapLimit := budget.LimitHeap()

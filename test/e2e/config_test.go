@@ -106,6 +106,15 @@ func TestInvalidStartFlags(t *testing.T) {
 	}
 }
 
+func TestLogShowsThatMemoryIsPrefaulted(t *testing.T) {
+	// The bad address stops the node after it has logged its configuration.
+	r := command{bin: kvdBin, args: []string{
+		"start", "--data-dir", tempDir(t), "--listen", "127.0.0.1:0", "--memory", "1GiB", "--http-listen", "foo",
+	}}.run(t)
+	r.startFailed(t, 2)
+	require.Contains(t, r.stderr, " prefault=true ")
+}
+
 // TestConfigPrecedence checks that flags override the environment, which overrides the file.
 func TestConfigPrecedence(t *testing.T) {
 	testutil.Slow(t)
