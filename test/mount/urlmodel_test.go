@@ -209,15 +209,7 @@ func (s kvctlSession) Delete(ctx context.Context, key string) error {
 	return s.do(ctx, "del", key, "--writable")
 }
 
-// Flush accepts the report that the cluster has never had a write under the URL, which the SDK's flush does not
-// make. The model still checks afterwards that the bucket has every write.
-func (s kvctlSession) Flush(ctx context.Context) error {
-	err := s.do(ctx, "flush", "")
-	if errors.Is(err, kvd.ErrNotFound) {
-		return nil
-	}
-	return err
-}
+func (s kvctlSession) Flush(ctx context.Context) error { return s.do(ctx, "flush", "") }
 
 func (s kvctlSession) Tag(ctx context.Context, name string) (string, error) {
 	out, err := s.run(ctx, "tag", "", name, "--output=json")

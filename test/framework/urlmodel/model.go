@@ -143,6 +143,16 @@ func (m *model) dirty(dir string) bool {
 	return slices.ContainsFunc(m.keys(dir), func(key string) bool { return m.objects[key].dirty() })
 }
 
+// writtenInCluster reports whether the cluster has ever acknowledged a change under dir.
+func (m *model) writtenInCluster(dir string) bool {
+	for _, o := range under(m.objects, dir) {
+		if slices.ContainsFunc(o, func(s state) bool { return s.inCluster }) {
+			return true
+		}
+	}
+	return false
+}
+
 // tagsAround returns the tags with a name whose URLs contain dir.
 func (m *model) tagsAround(name, dir string) []tag {
 	return slices.DeleteFunc(slices.Clone(m.tags), func(t tag) bool {

@@ -399,6 +399,10 @@ func (r *run) flush(ctx context.Context, h *handle) {
 		r.requireFailure(h, err, kvd.ErrFenced)
 		return
 	}
+	// Unlike the SDK, kvctl reports a URL under which the cluster has never accepted a write.
+	if errors.Is(err, kvd.ErrNotFound) && !r.model.writtenInCluster(h.dir) {
+		return
+	}
 	require.NoError(r.t, err)
 	r.model.flush(h.dir)
 	for _, key := range r.model.keys(h.dir) {
