@@ -12,6 +12,7 @@ import (
 
 // CheckReady returns nil if the node serves requests and has caught up since it started, and
 // otherwise the reason. Once a node is ready, the failure of others does not change that.
+// A probe of the whole cluster's health would take all servers out of service for the fault of one.
 func (n *Node) CheckReady(ctx context.Context) error {
 	if err := n.life.CheckHealth(); err != nil || n.cfg.isCache() {
 		return err

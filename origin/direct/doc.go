@@ -47,10 +47,11 @@
 // an acknowledged write. If the client assumed that every key is new, it could not tell an older
 // object from a newer one after a failure.
 //
-// There are other ways to let a program go back into the parts that were sent, but each has a flaw.
-// Keeping all parts would slow checkpoints to the speed of the local disk. The page cache may have
-// dropped the parts. Completing the upload would publish half a file. If a part were replaced, a
-// late request could restore the old one.
+// A mount keeps the parts that it has sent, up to --rewrite-size, so that a program can go back into
+// them. The other ways to allow that each have a flaw. Keeping all parts would slow checkpoints to the
+// speed of the local disk. Reading them from the page cache fails once it has dropped them.
+// Completing the upload would publish half a file. If a part were replaced, a late request could
+// restore the old one.
 //
 // After another host has changed a large log, a mount's open descriptors of that log can only
 // append. Comparing the whole log would download it each time, and failing the writer would let

@@ -60,8 +60,8 @@
 // matches a new value, because the successor's logs start at other indexes (meta.InitialIndex).
 //
 // A client starts a write to such a namespace again in the successor, unless the write was made
-// under a lock or the old cluster may have applied it. Repeating such a write could bring back a
-// value that has been replaced since.
+// under a lock or the old cluster may have applied it. Repeating a write that was applied could
+// bring back a value that has been replaced since.
 //
 // # Why two clusters never upload at once
 //

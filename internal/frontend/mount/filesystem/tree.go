@@ -179,7 +179,8 @@ func (t tree) timeoutError() error {
 }
 
 // lookup returns the attributes of the file, directory or symbolic link at path, which is a key
-// without any suffix. It returns kvd.ErrNotFound if there is none.
+// without any suffix. It returns kvd.ErrNotFound if there is none. It tries a file first, because
+// any other order would add requests for every sample.
 func (t tree) lookup(path string) (attr, error) {
 	info, err := t.stat(path)
 	if !errors.Is(err, kvd.ErrNotFound) {

@@ -22,9 +22,9 @@ import (
 // The share refers to recent puts, and not to stored bytes. Otherwise an empty node would take all values of a
 // single writer until it had caught up, and the readers who follow that writer would all wait for one link.
 //
-// A node's share is 1.25 times its part of the total capacity, and at most two thirds. The
-// preference applies only to a value's first 64 MiB, and only if the host has a single node. A
-// writer that hashes skips the nodes that are down or nearly full.
+// A node's share grows with its part of the total capacity. The preference applies only to a value's
+// first 64 MiB, and only if the host has a single node. A writer that hashes skips the nodes that are
+// down or nearly full.
 
 const (
 	// writeDecay is the time after which a put counts 1/e as much.

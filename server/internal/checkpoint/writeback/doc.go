@@ -47,8 +47,8 @@
 // It repeats the request with backoff after no response, a server error, throttling, a wrong
 // digest, or rejected credentials that have worked before. If the request is visible, the task
 // first inspects the key again. kvd also corrects a wrong region, omits a storage class that the
-// origin refuses, and repeats a failed condition for the key's new version unless that is a
-// conflict.
+// origin refuses, and repeats a failed condition for the key's new version unless the change
+// conflicts with that version.
 //
 // It begins another multipart upload, and sends all parts again, if the upload or one of its parts
 // is missing. It also does so if another writer has overtaken the completion, if the completion has

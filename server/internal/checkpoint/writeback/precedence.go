@@ -37,7 +37,7 @@ import (
 // at once replaces the file through this cluster. The write ID marks such a timestamp, which counts
 // only if the object was modified too close to the change for the origin's clock to decide.
 //
-// If the request that wrote an object took seconds, its timestamp looks like that of a slow clock.
+// If the request that wrote an object took seconds, the writer seems to have a slow clock.
 // A change within the next two seconds is then reported as a conflict.
 //
 // If the change's client had seen the object's version, or has relied on it, the object counts as

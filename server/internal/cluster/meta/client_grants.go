@@ -16,6 +16,8 @@ import (
 
 // A grant on a name would apply to the next namespace of that name, so an operator's drop first removes such
 // grants. If the caller dies before the drop, the namespace still exists, and the operator repeats the command.
+// A grant cannot be bound to the namespace's ID, because it may be given before the namespace exists. Revoking
+// whole tokens would stop jobs that never used the name.
 //
 // No log entry changes a token that has a secret. The leader therefore revokes the token, and creates it again
 // with the same ID, secret and lifetime, and with its other grants. It appends both entries at once, so that they
@@ -23,9 +25,6 @@ import (
 // nobody access.
 //
 // Creating the token again must not undo an operator's revocation of it. Client.replacing keeps the two apart.
-//
-// A grant on a name may be given before the namespace exists, so it cannot be bound to the
-// namespace's ID instead. Revoking whole tokens would stop jobs that never used the name.
 
 var errTokensChanging = rpcerr.RetryAfter(kvdv1.ErrorDetail_REASON_NOT_READY, 20*time.Millisecond,
 	"another request is changing tokens; try again")

@@ -27,9 +27,9 @@ const generationIndexes = 1 << 40
 // generation's range. An old version then equals a given new one with a probability of at most
 // 2^-39, which also holds if a shard outgrows its range.
 //
-// The price is that versions have 13 or more digits. A check in the client would instead miss a
-// version that came from another process. The random part could be left out if puts waited for the
-// lease, but that would stall every job.
+// The price is that versions have 13 or more digits. A client could refuse old versions by itself,
+// but it would miss a version that came from another process. The random part could be left out if
+// puts waited for the lease, but that would stall every job.
 //
 // The meta group's indexes are not versions, and a cluster of generation zero has no predecessor.
 func InitialIndex(spec *kvdv1.ClusterSpec, group uint64) uint64 {
