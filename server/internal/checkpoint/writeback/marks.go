@@ -15,6 +15,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
 
@@ -77,7 +78,7 @@ func (s *Service) watchMarks(ctx context.Context) {
 		for _, ns := range s.cfg.Namespaces.List() {
 			due := ns.HasQueue() && time.Since(seen[ns.GetId()]) >= markCheckInterval
 			// An error is ignored here, because an upload to the origin makes the same check, and
-			// reports its failure.
+			// reports its failure. So does OriginFaults, if the origin has never worked.
 			if due && s.checkMark(ctx, ns) == nil {
 				seen[ns.GetId()] = time.Now()
 			}
@@ -96,6 +97,27 @@ func (s *Service) checkMark(ctx context.Context, ns *kvdv1.NamespaceInfo) error 
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	return o.CheckMark(ctx)
+}
+
+// OriginFaults describes the writable origins that have failed ever since this node started, as they do
+// if its credentials are wrong. The node looks for their marks at once, so it knows that before any
+// client asks. The fault of an origin that has worked may concern only writes, and is left to the
+// uploads to report.
+func (s *Service) OriginFaults() []*kvdv1.OriginFault {
+	namespaces := s.cfg.Namespaces.List()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var faults []*kvdv1.OriginFault
+	for _, ns := range namespaces {
+		o := s.mu.origins[ns.GetId()]
+		if o == nil || o.HasWorked() {
+			continue
+		}
+		if f := o.Fault(); f != nil {
+			faults = append(faults, readthrough.DescribeFault(ns.GetName(), o.URL(), f))
+		}
+	}
+	return faults
 }
 
 // isMarkOrphaned reports whether this node must upload to a namespace's bucket, and no live node
