@@ -435,6 +435,8 @@ func remedy(p Path, h Host) string {
 		return "raise the node, device or memlock limit named in the error"
 	case p.Reason == "denied":
 		return "check the namespace and the token's permissions"
+	case p.Transport == "shm" && p.Reason == "unsupported":
+		return "mount the node's --shm-dir into this container, or use --transport tcp"
 	case p.Transport == "shm":
 		// Check for a rejected user before the "revoked" case, because the shm transport reports
 		// both with the reason code "revoked".

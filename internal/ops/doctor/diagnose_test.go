@@ -462,6 +462,14 @@ func TestDiagnoseCluster(t *testing.T) {
 				{level: Problem, area: "node 2", message: "user 1000 is not admitted", advice: "--shm-uids"},
 			},
 		},
+		"shm outside the container": {
+			change: func(_ *Cluster, n *Node) {
+				n.SameHost, n.Paths[0] = true, Path{Transport: "shm", Reason: "unsupported", Detail: "socket is not visible"}
+			},
+			want: []want{
+				{level: Problem, area: "node 2", message: "socket is not visible", advice: "mount the node's --shm-dir"},
+			},
+		},
 		"fallback unavailable": {
 			change: func(_ *Cluster, n *Node) {
 				n.Paths[2] = Path{Transport: "tcp", Reason: "timeout", Detail: "dial timeout"}

@@ -297,7 +297,11 @@ func TestCheckMembership(t *testing.T) {
 			},
 			verdict: Healthy,
 			reasons: []want{
-				{level: Info, code: EndpointUnknown, contains: []string{"10.0.0.9:1 is unreachable (refused)", "--endpoints"}},
+				{
+					level:    Info,
+					code:     EndpointUnknown,
+					contains: []string{"10.0.0.9:1 is unreachable (refused)", "start it", "--endpoints"},
+				},
 			},
 		},
 		{

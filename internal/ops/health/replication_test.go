@@ -33,6 +33,7 @@ func TestCheckQuorum(t *testing.T) {
 					shards: []uint32{0, 1, 3, 4},
 					contains: []string{
 						"(node 1) has lost contact with node 3 (voters 1-3)",
+						"start node 3, or add a server and decommission node 3",
 					},
 				},
 				{

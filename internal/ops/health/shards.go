@@ -163,13 +163,13 @@ func (c *checker) checkShard(shard uint32, all []replica, replication uint32, be
 			"node %d was elected leader but is still applying committed entries; check its log if this persists", best.node))
 		return false
 	case spare == 0 && len(voters) > 1 && len(missing) > 0:
-		remedy := "start or decommission"
+		remedy := fmt.Sprintf("start %[1]s, or add a server and decommission %[1]s", formatNodes(missing))
 		if len(missing) == 1 && c.members[missing[0]].GetNode().GetReplacedBy() != 0 {
-			remedy = "wait for the rebuild of"
+			remedy = "wait for the rebuild of " + formatNodes(missing)
 		}
 		c.addShard(Degraded, QuorumAtRisk, shard, missing,
-			fmt.Sprintf("one more failure would lose quorum: the leader (node %d) has lost contact with %s (voters %s); %s %s",
-				best.node, formatNodes(missing), ranges(voters), remedy, formatNodes(missing)))
+			fmt.Sprintf("one more failure would lose quorum: the leader (node %d) has lost contact with %s (voters %s); %s",
+				best.node, formatNodes(missing), ranges(voters), remedy))
 	default:
 		for _, id := range missing {
 			if n := c.nodes[id]; n != nil && n.Err == nil {
