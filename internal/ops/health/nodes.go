@@ -37,7 +37,8 @@ func (c *checker) checkNodes() {
 		switch {
 		case n.NodeID == 0 && n.Err != nil && c.report.Reachable > 0:
 			c.add(Info, EndpointUnknown, nil, fmt.Sprintf(
-				"endpoint %s is unreachable (%s) and matches no known node; start it if it has yet to join, or correct --endpoints",
+				"endpoint %s is unreachable (%s) and matches no known node; "+
+					"start it if it has yet to join, or correct --endpoints",
 				n.Address, core.Cause(n.Err)))
 			continue
 		case c.isAway(n):
