@@ -107,9 +107,9 @@ func TestInvalidStartFlags(t *testing.T) {
 }
 
 func TestLogShowsThatMemoryIsPrefaulted(t *testing.T) {
-	// The bad address stops the node after it has logged its configuration.
+	// The conflict of the last two flags stops the node after it has logged its configuration.
 	r := command{bin: kvdBin, args: []string{
-		"start", "--data-dir", tempDir(t), "--listen", "127.0.0.1:0", "--memory", "1GiB", "--http-listen", "foo",
+		"start", "--data-dir", tempDir(t), "--listen", "127.0.0.1:0", "--memory", "1GiB", "--pprof", "--http-listen=off",
 	}}.run(t)
 	r.startFailed(t, 2)
 	require.Contains(t, r.stderr, " prefault=true ")
