@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import kvd
-from cluster import SecureCluster, eventually
+from cluster import SecureCluster, eventually, pause
 from kvd._agent import batch as _batch
 from kvd._agent import connection
 
@@ -452,15 +452,17 @@ def test_cluster_goes_silent_before_the_put(nodes, job, size):
 def test_agent_hangs_before_the_put(evicting, caplog):
     assert not is_hit(evicting, ["old"])
     agent = evicting.stats().agent_pid
+    hung_at = None
 
     def compute(keys):
-        os.kill(agent, signal.SIGSTOP)
+        nonlocal hung_at
+        pause(agent)
+        hung_at = time.monotonic()
         return [b"value"]
 
     try:
-        start = time.monotonic()
         assert evicting.get_or_compute(["key"], compute) == [b"value"]
-        assert time.monotonic() - start < MAX_WAIT
+        assert time.monotonic() - hung_at < MAX_WAIT
         assert_skips(evicting)
     finally:
         os.kill(agent, signal.SIGCONT)
@@ -477,7 +479,7 @@ def test_deadline_does_not_rely_on_the_socket(evicting, monkeypatch):
     monkeypatch.setattr(connection, "_new_socket", lambda timeout: new_socket(timeout + 60))
     assert not is_hit(evicting, ["old"])
     agent = evicting.stats().agent_pid
-    os.kill(agent, signal.SIGSTOP)
+    pause(agent)
     try:
         start = time.monotonic()
         assert not is_hit(evicting, ["old"])

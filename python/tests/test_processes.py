@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import kvd
-from cluster import BIN, eventually, running, unused_host
+from cluster import BIN, eventually, pause, running, thread_states, unused_host
 from kvd._agent.connection import Connection, Op, Scope
 from kvd._base.compat import AGENT_PROTOCOL
 from kvd._errors import AgentError
@@ -29,11 +29,6 @@ def verify(client, data):
     return client.stats().agent_pid
 
 
-def thread_states(pid):
-    stats = Path(f"/proc/{pid}/task").glob("*/stat")
-    return {stat.read_text().rpartition(") ")[2][0] for stat in stats}
-
-
 def await_exit(pid):
     eventually(lambda: thread_states(pid) <= {"Z"}, ignore=OSError)
 
@@ -41,11 +36,6 @@ def await_exit(pid):
 def kill(pid):
     os.kill(pid, signal.SIGKILL)
     await_exit(pid)
-
-
-def pause(pid):
-    os.kill(pid, signal.SIGSTOP)
-    eventually(lambda: thread_states(pid) == {"T"})
 
 
 @pytest.fixture

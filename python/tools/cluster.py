@@ -42,6 +42,20 @@ def eventually(attempt, ignore=(), timeout=60):
     raise TimeoutError(f"condition not met within {timeout} s") from last
 
 
+def thread_states(pid):
+    stats = Path(f"/proc/{pid}/task").glob("*/stat")
+    return {stat.read_text().rpartition(") ")[2][0] for stat in stats}
+
+
+def pause(pid):
+    """Suspend a process, and wait until none of its threads runs.
+
+    The signal goes to one thread. Until that thread gets a CPU, the others keep answering requests.
+    """
+    os.kill(pid, signal.SIGSTOP)
+    eventually(lambda: thread_states(pid) == {"T"}, ignore=OSError)  # a thread may just have exited
+
+
 def cpu_seconds(pids):
     """Return the user and system time that some processes have used."""
     stats = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids)

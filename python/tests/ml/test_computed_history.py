@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import kvd
-from cluster import eventually
+from cluster import eventually, pause
 from ranks import SEED
 
 MAX_AGE = 5  # the seconds for which a queued value can overtake another client's delete
@@ -145,7 +145,7 @@ class Job:
 
     def pause(self):
         """Keep values in the queue for longer than they may overtake a delete."""
-        os.kill(self._agent, signal.SIGSTOP)
+        pause(self._agent)
         try:
             time.sleep(MAX_AGE)
             for prefix in PREFIXES:

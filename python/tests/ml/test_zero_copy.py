@@ -13,7 +13,7 @@ import pytest
 import torch
 
 import kvd
-from cluster import dev_cluster, eventually, fake_fabric
+from cluster import dev_cluster, eventually, fake_fabric, pause
 from kvd.torch import empty, load_safetensors, stream_safetensors
 from weights import assert_same, bytes_of, random_tensor, segments, sharded, stream_threads
 
@@ -332,7 +332,7 @@ def test_interrupted_call_waits_for_the_agent(s3, remote, key, value, interrupt,
     ended = threading.Event()
 
     def interrupt_while_stopped():
-        os.kill(agent, signal.SIGSTOP)
+        pause(agent)
         try:
             for _ in range(3):
                 interrupt()
