@@ -119,7 +119,7 @@ func TestPausedHolderWithoutAClusterCannotWrite(t *testing.T) {
 	holder := a.locked("lock")
 	data := a.create("data", "stale")
 
-	a.signalHost(syscall.SIGSTOP)
+	a.pauseHost()
 	nextHolder := b.locked("lock")
 	writeFile(t, b.path("data"), "new")
 	require.NoError(t, nextHolder.Close())

@@ -84,7 +84,7 @@ func TestWriterInvalidatesItsKey(t *testing.T) {
 
 	// A writer does not need the cache's process.
 	pid := cachePIDs(t)[0]
-	require.NoError(t, syscall.Kill(pid, syscall.SIGSTOP))
+	pause(t, pid)
 	runLocal(t, kvctlBin, "put", b.url("/p/out/model"), "newer")
 	require.NoError(t, syscall.Kill(pid, syscall.SIGKILL))
 	require.Equal(t, "newer", get("out/model"))

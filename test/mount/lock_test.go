@@ -53,6 +53,12 @@ func (m *mounted) signalHost(s syscall.Signal) {
 	_ = syscall.Kill(server, s) // it may have died with its holder
 }
 
+// pauseHost suspends both processes of the mount.
+func (m *mounted) pauseHost() {
+	pause(m.t, m.cmd.Process.Pid)
+	pause(m.t, m.server())
+}
+
 func flock(f *os.File, how int) error {
 	for {
 		if err := unix.Flock(int(f.Fd()), how); !errors.Is(err, unix.EINTR) {
@@ -136,7 +142,7 @@ func TestLostReservationFailsOnlyItsFile(t *testing.T) {
 			lost := paused.open("lost", exclusive)
 			kept := paused.open("kept", exclusive)
 
-			paused.signalHost(syscall.SIGSTOP)
+			paused.pauseHost()
 			var taken *os.File
 			testutil.Eventually(t, "the reservation expires", func() bool {
 				var err error
@@ -315,7 +321,7 @@ func TestPausedHolderIsFenced(t *testing.T) {
 			_, err := late.WriteAt([]byte("x"), 1)
 			require.NoError(t, err)
 
-			a.signalHost(syscall.SIGSTOP)
+			a.pauseHost()
 			nextHolder := b.locked("lock")
 			writeFile(t, b.path("data"), "new")
 			require.NoError(t, nextHolder.Close())

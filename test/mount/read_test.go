@@ -164,8 +164,7 @@ func TestRevision(t *testing.T) {
 	}
 
 	// The kernel serves what it has seen of a revision without the mount's process.
-	require.NoError(t, fixed.cmd.Process.Signal(syscall.SIGSTOP))
-	require.NoError(t, syscall.Kill(fixed.server(), syscall.SIGSTOP))
+	fixed.pauseHost()
 	require.Equal(t, "old", shell(t, "/", "timeout -s KILL 30 dd status=none if="+fixed.path("d/cached")))
 }
 

@@ -135,7 +135,7 @@ func TestUnmountWithoutAnAnswer(t *testing.T) {
 	job := m.mountJob("run-42")
 	writeFile(t, job.path("final.pt"), "weights")
 	unmount := "kvd unmount " + job.dir
-	job.signalHost(syscall.SIGSTOP)
+	job.pauseHost()
 	require.Contains(t, m.fails(unmount), "resume or kill")
 	job.signalHost(syscall.SIGKILL)
 	<-job.exited

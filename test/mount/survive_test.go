@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -45,6 +46,20 @@ func (m *mounted) crash() {
 	old := m.server()
 	require.NoError(m.t, syscall.Kill(old, syscall.SIGKILL))
 	m.awaitServerAfter(old)
+}
+
+// pause suspends a process, and waits until that has taken effect. The signal goes to one thread, and until that thread
+// gets a CPU, the others keep serving.
+func pause(t testing.TB, pid int) {
+	t.Helper()
+	require.NoError(t, syscall.Kill(pid, syscall.SIGSTOP))
+	process, err := procfs.NewProc(pid)
+	require.NoError(t, err)
+	testutil.Eventually(t, "the process has stopped", func() bool {
+		stat, err := process.Stat()
+		require.NoError(t, err)
+		return stat.State == "T"
+	})
 }
 
 // reload asks for a planned restart and waits for it.
@@ -415,7 +430,7 @@ func TestHungServerIsReplaced(t *testing.T) {
 	ns.put("f", "value")
 	m := ns.mount()
 	hung := m.server()
-	require.NoError(t, syscall.Kill(hung, syscall.SIGSTOP))
+	pause(t, hung)
 	require.Equal(t, "value", startJob(t, "/", "cat", m.path("f")).finish())
 	m.awaitServerAfter(hung)
 	require.ErrorIs(t, syscall.Kill(hung, 0), syscall.ESRCH)
