@@ -3,6 +3,7 @@ package checkpoint_test
 import (
 	"context"
 	"io"
+	"os"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -38,19 +39,21 @@ func (d deniedDriver) Read(ctx context.Context, r origin.Range) (origin.Object, 
 	return d.Driver.Read(ctx, r)
 }
 
+// failingNodes returns the nodes that health names for a failing origin.
+func failingNodes(w *servertest.WritableFixture) []uint64 {
+	report, err := w.Admin.Report(w.Ctx)
+	require.NoError(w.T, err)
+	var nodes []uint64
+	for _, r := range health.Check(report, health.DefaultLimits).Reasons {
+		if r.Code == health.OriginFailing {
+			nodes = append(nodes, r.Nodes...)
+		}
+	}
+	return nodes
+}
+
 func TestIdleNodeWithWrongCredentialsIsNotHealthy(t *testing.T) {
 	servertest.WithWritable(t, 3, 0, func(t *testing.T, w *servertest.WritableFixture) {
-		failingNodes := func() []uint64 {
-			report, err := w.Admin.Report(w.Ctx)
-			require.NoError(t, err)
-			var nodes []uint64
-			for _, r := range health.Check(report, health.DefaultLimits).Reasons {
-				if r.Code == health.OriginFailing {
-					nodes = append(nodes, r.Nodes...)
-				}
-			}
-			return nodes
-		}
 		var denied atomic.Bool
 		denied.Store(true)
 		w.StopNode(2)
@@ -62,7 +65,7 @@ func TestIdleNodeWithWrongCredentialsIsNotHealthy(t *testing.T) {
 		}
 		require.NoError(t, w.StartNode(2))
 		time.Sleep(10 * time.Second)
-		require.Equal(t, []uint64{3}, failingNodes())
+		require.Equal(t, []uint64{3}, failingNodes(w))
 
 		// Reads that fail on the same node do not report it twice. Other nodes then answer them.
 		for key := range strings.SplitSeq("a b c d e f g h i j k l", " ") {
@@ -70,10 +73,29 @@ func TestIdleNodeWithWrongCredentialsIsNotHealthy(t *testing.T) {
 			require.ErrorIs(t, err, kvd.ErrNotFound)
 		}
 		time.Sleep(10 * time.Second)
-		require.Equal(t, []uint64{3}, failingNodes())
+		require.Equal(t, []uint64{3}, failingNodes(w))
 
 		denied.Store(false)
 		time.Sleep(10 * time.Second)
-		require.Empty(t, failingNodes())
+		require.Empty(t, failingNodes(w))
 	})
+}
+
+func TestRemovedDirectoryOfAFinishedJobIsHealthy(t *testing.T) {
+	for _, name := range []string{"missing", "empty"} {
+		t.Run(name, func(t *testing.T) {
+			servertest.WithWritable(t, 3, 0, func(t *testing.T, w *servertest.WritableFixture) {
+				w.Store("final.pt", []byte("weights"))
+				w.Flush()
+				w.StopNode(2)
+				require.NoError(t, os.RemoveAll(w.Dir))
+				if name == "empty" {
+					require.NoError(t, os.Mkdir(w.Dir, 0o755))
+				}
+				require.NoError(t, w.StartNode(2))
+				time.Sleep(10 * time.Second)
+				require.Empty(t, failingNodes(w))
+			})
+		})
+	}
 }

@@ -2,6 +2,7 @@ package writeback
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -15,6 +16,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
+	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
@@ -99,10 +101,10 @@ func (s *Service) checkMark(ctx context.Context, ns *kvdv1.NamespaceInfo) error 
 	return o.CheckMark(ctx)
 }
 
-// OriginFaults describes the writable origins that have failed ever since this node started, as they do
-// if its credentials are wrong. The node looks for their marks at once, so it knows that before any
-// client asks. The fault of an origin that has worked may concern only writes, and is left to the
-// uploads to report.
+// OriginFaults describes the writable origins whose store has failed ever since this node started, as it
+// does if the node's credentials are wrong. The node looks for their marks at once, so it knows that
+// before any client asks. Once a store has worked, a fault may concern only writes, or only a job that
+// has ended, so reads and uploads report it if it affects them.
 func (s *Service) OriginFaults() []*kvdv1.OriginFault {
 	namespaces := s.cfg.Namespaces.List()
 	s.mu.Lock()
@@ -113,9 +115,12 @@ func (s *Service) OriginFaults() []*kvdv1.OriginFault {
 		if o == nil || o.HasWorked() {
 			continue
 		}
-		if f := o.Fault(); f != nil {
-			faults = append(faults, readthrough.DescribeFault(ns.GetName(), o.URL(), f))
+		f := o.Fault()
+		// A namespace outlives its job, whose owner may have removed the directory since.
+		if f == nil || errors.Is(f.Err, origin.ErrNoDir) || errors.Is(f.Err, origin.ErrEmptyDir) {
+			continue
 		}
+		faults = append(faults, readthrough.DescribeFault(ns.GetName(), o.URL(), f))
 	}
 	return faults
 }
