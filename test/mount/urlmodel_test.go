@@ -209,7 +209,13 @@ func (s kvctlSession) Delete(ctx context.Context, key string) error {
 	return s.do(ctx, "del", key, "--writable")
 }
 
-func (s kvctlSession) Flush(ctx context.Context) error { return s.do(ctx, "flush", "") }
+func (s kvctlSession) Flush(ctx context.Context) error {
+	err := s.do(ctx, "flush", "")
+	if errors.Is(err, kvd.ErrNotFound) {
+		return fmt.Errorf("%w: %w", urlmodel.ErrNeverWritten, err)
+	}
+	return err
+}
 
 func (s kvctlSession) Tag(ctx context.Context, name string) (string, error) {
 	out, err := s.run(ctx, "tag", "", name, "--output=json")

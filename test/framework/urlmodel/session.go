@@ -12,6 +12,10 @@ import (
 // It passes for any expected error except [kvd.ErrNotFound].
 var ErrUnclassified = errors.New("the front end failed")
 
+// ErrNeverWritten is the result of a flush through kvctl, which unlike the SDK reports a URL under which the
+// cluster has never accepted a write.
+var ErrNeverWritten = errors.New("the cluster has never accepted a write under the URL")
+
 // A Session is a URL that a user has opened. Keys are relative to it. An empty tag selects the current objects.
 type Session interface {
 	Get(ctx context.Context, tag, key string) (string, error)

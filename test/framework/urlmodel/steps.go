@@ -399,11 +399,11 @@ func (r *run) flush(ctx context.Context, h *handle) {
 		r.requireFailure(h, err, kvd.ErrFenced)
 		return
 	}
-	// Unlike the SDK, kvctl reports a URL under which the cluster has never accepted a write.
-	if errors.Is(err, kvd.ErrNotFound) && !r.model.writtenInCluster(h.dir) {
-		return
+	if errors.Is(err, ErrNeverWritten) {
+		require.False(r.t, r.model.writtenInCluster(h.dir), "%v", err)
+	} else {
+		require.NoError(r.t, err)
 	}
-	require.NoError(r.t, err)
 	r.model.flush(h.dir)
 	for _, key := range r.model.keys(h.dir) {
 		want := r.model.values[r.model.objects[key].latest()]
