@@ -479,8 +479,8 @@ def test_deadline_does_not_rely_on_the_socket(evicting, monkeypatch):
     monkeypatch.setattr(connection, "_new_socket", lambda timeout: new_socket(timeout + 60))
     assert not is_hit(evicting, ["old"])
     agent = evicting.stats().agent_pid
-    pause(agent)
     try:
+        pause(agent)
         start = time.monotonic()
         assert not is_hit(evicting, ["old"])
         assert time.monotonic() - start < 30

@@ -332,8 +332,8 @@ def test_interrupted_call_waits_for_the_agent(s3, remote, key, value, interrupt,
     ended = threading.Event()
 
     def interrupt_while_stopped():
-        pause(agent)
         try:
+            pause(agent)
             for _ in range(3):
                 interrupt()
                 time.sleep(0.1)
