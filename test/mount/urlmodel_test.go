@@ -311,7 +311,11 @@ func (s mountSession) Delete(_ context.Context, key string) error {
 
 func (s mountSession) Close() error {
 	var err error
-	if code := s.current.stop(syscall.SIGTERM); code != 0 {
+	code := s.current.stop(syscall.SIGTERM)
+	// A drop restarts the serving process, and a mount that is stopped before it has resumed exits with an error.
+	log := s.current.log()
+	wasRestarting := strings.LastIndex(log, "msg=restarting") > strings.LastIndex(log, "msg=resumed")
+	if code != 0 && (s.cfg.Writable || !wasRestarting) {
 		err = frontEndError(fmt.Sprint("the mount has exited with status ", code), false)
 	}
 	return errors.Join(err, s.Session.Close())
@@ -386,5 +390,7 @@ func (s pythonSession) DeleteTag(_ context.Context, name string) error {
 }
 
 func (s pythonSession) Close() error {
-	return errors.Join(s.requests.Close(), s.cmd.Wait(), s.Session.Close())
+	// Closing waits for the client's uploads, which fails if it is fenced or its token is revoked.
+	err := s.call(nil, "close")
+	return errors.Join(err, s.requests.Close(), s.cmd.Wait(), s.Session.Close())
 }

@@ -166,7 +166,7 @@ func (r *run) close(_ context.Context, h *handle) {
 	r.logf("%v closes", h)
 	r.handles = slices.DeleteFunc(r.handles, func(other *handle) bool { return other == h })
 	err := h.Close()
-	// A mount flushes when it stops, and says so if it cannot.
+	// A mount or a Python client flushes when it is closed, and says so if it cannot.
 	mayFail := h.fenced || (h.writable && h.user.revoked)
 	if err != nil && mayFail {
 		r.requireFailure(h, err, kvd.ErrFenced, kvd.ErrUnauthenticated)
@@ -395,13 +395,13 @@ func (r *run) exceedGrant(ctx context.Context, h *handle) {
 func (r *run) flush(ctx context.Context, h *handle) {
 	r.logf("%v flushes", h)
 	err := h.Flush(ctx)
-	if err != nil && h.isDisplaced() {
+	switch {
+	case errors.Is(err, ErrNeverWritten):
+		require.False(r.t, r.model.writtenInCluster(h.dir), "%v", err)
+	case err != nil && h.isDisplaced():
 		r.requireFailure(h, err, kvd.ErrFenced)
 		return
-	}
-	if errors.Is(err, ErrNeverWritten) {
-		require.False(r.t, r.model.writtenInCluster(h.dir), "%v", err)
-	} else {
+	default:
 		require.NoError(r.t, err)
 	}
 	r.model.flush(h.dir)

@@ -25,6 +25,7 @@ CALLS = {
     "flush": client.flush,
     "tag": client.tag,
     "delete_tag": client.delete_tag,
+    "close": client.close,
 }
 
 with client:
