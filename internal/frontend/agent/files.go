@@ -30,16 +30,28 @@ func (c *conn) create(ctx context.Context) error {
 	return err
 }
 
-// write appends a block of a shared buffer to the value being written.
-func (c *conn) write(context.Context) error {
-	var args block
-	err := c.req.decodeArgs(&args)
-	mem, ok := c.buffers[c.req.slot].bytes(args)
-	if err != nil || c.writer == nil || !ok {
+// write appends a block to the value being written. The block is in the segment with the given handle,
+// or in the request's shared buffer if there is no handle.
+func (c *conn) write(ctx context.Context) error {
+	var args struct {
+		block
+		Handle uint64
+	}
+	if err := c.req.decodeArgs(&args); err != nil || c.writer == nil {
 		return errMalformed
 	}
-	_, err = c.writer.Write(mem)
-	return err
+	write := func(b *buffer) error {
+		mem, ok := b.bytes(args.block)
+		if !ok {
+			return errMalformed
+		}
+		_, err := c.writer.Write(mem)
+		return err
+	}
+	if args.Handle == 0 {
+		return write(&c.buffers[c.req.slot])
+	}
+	return c.withSegment(ctx, args.Handle, write)
 }
 
 // commit publishes the value being written and returns its version.

@@ -26,15 +26,16 @@ import (
 //  3. The agent reads and verifies the values, and responds as for a get.
 //
 // The segment stays registered until Python closes the handle or the client. Several fills can write to
-// different parts of it at once.
+// different parts of it at once. An opWrite with a handle takes the same first two steps, and then appends
+// a block of the segment to a file. It has finished reading the block when it responds.
 //
 // Suppose that the user interrupts a fill, and reuses the tensor. A READ that is still in flight would
 // overwrite the new contents. So Python shuts down only its half of the connection, which cancels the
 // request, and waits for the agent to shut down the other. That relies on an invariant: the agent writes
 // to a segment only during a fill, and ends neither the response nor the connection before the last write.
 type segment struct {
-	inUse   sync.RWMutex // each fill holds it for reading, so that close cannot unmap memory under one
-	mapOnce sync.Mutex   // makes concurrent fills wait for the one that maps the segment
+	inUse   sync.RWMutex // each request holds it for reading, so that close cannot unmap memory under one
+	mapOnce sync.Mutex   // makes concurrent requests wait for the one that maps the segment
 	buffer  buffer
 }
 
@@ -91,8 +92,8 @@ func (c *conn) fillRanges(ctx context.Context) error {
 	})
 }
 
-// withSegment calls write with the memory of a segment.
-func (c *conn) withSegment(ctx context.Context, handle uint64, write func(*buffer) error) error {
+// withSegment calls use with the memory of a segment.
+func (c *conn) withSegment(ctx context.Context, handle uint64, use func(*buffer) error) error {
 	c.filling.Lock()
 	defer c.filling.Unlock()
 	if err := ctx.Err(); err != nil {
@@ -107,7 +108,7 @@ func (c *conn) withSegment(ctx context.Context, handle uint64, write func(*buffe
 	if err := c.mapSegment(ctx, s); err != nil {
 		return err
 	}
-	return write(&s.buffer)
+	return use(&s.buffer)
 }
 
 // mapSegment gets a segment's descriptor from Python and maps it, unless that has been done.

@@ -10,6 +10,16 @@ from collections.abc import Iterable
 _libc = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 
+# A copy of this many bytes takes long enough to let other threads run meanwhile.
+_MIN_UNLOCKED_COPY = 512 << 10
+
+# Room for a Py_buffer of Python's C API, whose first field is the address.
+_PyBuffer = ctypes.c_void_p * 16
+_get_buffer = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, _PyBuffer, ctypes.c_int)(
+    ("PyObject_GetBuffer", ctypes.pythonapi)
+)
+_release_buffer = ctypes.PYFUNCTYPE(None, _PyBuffer)(("PyBuffer_Release", ctypes.pythonapi))
+
 _forks = 0
 
 
@@ -42,6 +52,15 @@ def libc_error() -> OSError:
     return OSError(number, os.strerror(number))
 
 
+def address_of(memory: memoryview | mmap.mmap) -> int:
+    """Return the address of contiguous memory. Unlike `ctypes`, accept one that is read-only."""
+    description = _PyBuffer()
+    _get_buffer(memory, description, 0)
+    address: int = description[0]
+    _release_buffer(description)
+    return address
+
+
 class SharedBuffer:
     """A mapping shared with the agent. It is unmapped once it and all its views are gone."""
 
@@ -56,7 +75,19 @@ class SharedBuffer:
         """Copy values to the start of the buffer, one after the other."""
         self.memory.seek(0)
         for value in values:
-            self.memory.write(value)
+            if len(value) < _MIN_UNLOCKED_COPY:
+                self.memory.write(value)
+            else:
+                self.write_at(self.memory.tell(), memoryview(value))
+                self.memory.seek(len(value), os.SEEK_CUR)
+
+    def write_at(self, start: int, view: memoryview) -> None:
+        """Copy contiguous bytes to the buffer, without the interpreter's lock if they are many."""
+        end = start + len(view)
+        if len(view) < _MIN_UNLOCKED_COPY or end > self.size:
+            self.memory[start:end] = view  # which checks the bounds
+        else:
+            ctypes.memmove(address_of(self.memory) + start, address_of(view), len(view))
 
     def lease(self) -> memoryview:
         """Return a view that keeps the buffer leased until nothing refers to its memory.
