@@ -13,6 +13,7 @@ from .._errors import InvalidError, OriginDeniedError
 from .entries import Details, _ancestors, _details, _directory
 from .listings import changing
 from .metadata import Metadata, _UnknownFileError
+from .patterns import literal
 
 
 class Directories(Metadata):
@@ -75,7 +76,8 @@ class Directories(Metadata):
             entry = self.info(path)
             if entry["type"] == "file":
                 found[path] = entry
-        return [found[name] for name in sorted(found)] if detail else sorted(found)
+        names = sorted(map(literal, found))
+        return [found[name] for name in names] if detail else names
 
     def walk(
         self,
@@ -128,7 +130,7 @@ class Directories(Metadata):
                 found[root] = self.info(root)
         except FileNotFoundError:
             found = {}
-        names = sorted(name for name in found if withdirs or found[name]["type"] == "file")
+        names = sorted(literal(name) for name in found if withdirs or found[name]["type"] == "file")
         return {name: found[name] for name in names} if detail else names
 
     def _find(self, root: str, prefix: str, maxdepth: int | None) -> dict[str, Details]:

@@ -8,6 +8,7 @@ from typing import Any
 from .._client import Client
 from .._errors import NotFoundError
 from .._types import Info
+from .patterns import literal
 
 Details = dict[str, Any]
 
@@ -32,7 +33,7 @@ def _details(path: str, key: str, info: Info) -> Details:
     if info.is_prefix or (info.key.endswith("/") and not info.size):
         return _directory(name.rstrip("/"))
     details = {
-        "name": name,
+        "name": literal(name),
         "type": "file",
         "size": info.size,
         "version": info.version,
@@ -56,4 +57,4 @@ def _attributes(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _directory(name: str) -> Details:
-    return {"name": name, "type": "directory", "size": 0}
+    return {"name": literal(name), "type": "directory", "size": 0}
