@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import itertools
+import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
@@ -13,11 +14,17 @@ from fsspec import AbstractFileSystem
 from .._agent import unclosed
 from .._base.threads import thread_pool
 from .._client import Client
-from .._errors import NotFoundError, UnknownNamespaceError
+from .._errors import DeniedError, InvalidError, NotFoundError, UnknownNamespaceError
 from .listings import ListingCache
 from .urls import Roots, is_url, to_path, to_url
 
 T = TypeVar("T")
+
+_LOST_SCHEME = (
+    "if {path!r} was a URL whose scheme a library has removed, as Ray Data does, give that library "
+    'the file system fsspec.filesystem("dir", path="s3://BUCKET", target_protocol="kvd"), and '
+    "paths relative to the bucket"
+)
 
 
 class BaseFileSystem(AbstractFileSystem):  # type: ignore[misc]
@@ -64,6 +71,29 @@ class BaseFileSystem(AbstractFileSystem):  # type: ignore[misc]
             if isinstance(error, UnknownNamespaceError) and is_url(root):
                 raise  # the cluster has dropped its cache, which says nothing about the bucket
             raise FileNotFoundError(errno.ENOENT, str(error), path) from error
+
+    @contextlib.contextmanager
+    def _explaining_lost_scheme(self, path: str) -> Iterator[None]:
+        """Add a remedy to the errors that follow if a bucket's name is taken for a namespace's.
+
+        That happens if a library shortens s3:/bucket/key to /bucket/key, or s3://bucket/key to
+        bucket/key. In a cluster, the latter cannot be told from a namespace that does not exist.
+        """
+        try:
+            yield
+        except (InvalidError, DeniedError, FileNotFoundError) as error:
+            if is_url(self._strip_protocol(path)):
+                raise
+            remedy = _LOST_SCHEME.format(path=path)
+            has_cluster = self._options.get("endpoints") or os.getenv("KVD_ENDPOINTS")
+            if has_cluster and not os.fspath(path).startswith("/"):
+                raise
+            if isinstance(error.__cause__, UnknownNamespaceError):
+                # PyArrow would swallow a FileNotFoundError together with its message.
+                raise InvalidError(f"{error.__cause__}; {remedy}") from error
+            if not isinstance(error, FileNotFoundError):
+                error.args = (f"{error}; {remedy}",)
+            raise
 
     def _client(self, root: str) -> Client:
         if root not in self._clients:

@@ -37,7 +37,10 @@ class Metadata(BaseFileSystem):
     def info(self, path: str, refresh: bool = False, **_: Any) -> Details:
         if refresh:
             self.invalidate_cache(path)
-        path = self._strip_protocol(path)
+        with self._explaining_lost_scheme(path):  # PyArrow asks this before it lists or reads
+            return self._info(self._strip_protocol(path))
+
+    def _info(self, path: str) -> Details:
         if not path:
             return _directory(path)
         with self._resolve(path) as (client, key):
