@@ -12,6 +12,7 @@ from .._types import MAX_KEYS
 from .buffer import SharedBuffer
 from .connection import COPY_SLOT, SPAN, Connection, Op, Pool, Response, Scope
 from .files import Reader, Writer
+from .sending import find_segment
 
 T = TypeVar("T")
 
@@ -47,7 +48,7 @@ def put_batch(
     max_value: int,
 ) -> list[int | Error]:
     """Write one batch. Only its last value may exceed `max_value` bytes, and is then streamed."""
-    if not pairs or len(pairs[-1][1]) <= max_value:
+    if not pairs or not _is_streamed(pairs[-1][1], max_value):
         keys = [key for key, _ in pairs]
         values = [value for _, value in pairs]
         return mutate(pool, Connection.put, keys, values, options)
@@ -59,6 +60,11 @@ def put_batch(
     except Error as error:
         return [*results, error]
     return [*results, writer.version]
+
+
+def _is_streamed(value: bytes | memoryview, max_value: int) -> bool:
+    """Report whether a value is too large for a request, or a file would spare it the copy."""
+    return len(value) > max_value or (isinstance(value, memoryview) and bool(find_segment(value)))
 
 
 def mutate(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import array
 import operator
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -11,9 +10,10 @@ from .._errors import InvalidError
 from .._types import Key, encode_key
 from .batch import Fetcher
 from .connection import Connection, Op, Pool, Scope
+from .range_fields import EncodedRange as EncodedRange
+from .range_fields import range_fields as range_fields
 
 Range = tuple[Key, int, int]  # key, offset and length
-EncodedRange = tuple[bytes, int, int]
 
 CHUNK_SIZE = 1020 << 10
 """The bytes that a miss fetches from the origin."""
@@ -27,16 +27,6 @@ def encode_ranges(ranges: Iterable[Range]) -> Iterator[EncodedRange]:
         if not (0 <= offset < 1 << 63 and 0 <= length < 1 << 63):
             raise InvalidError(f"key {key!r}: no value has {length} bytes at offset {offset}")
         yield encoded
-
-
-def range_fields(ranges: Iterable[EncodedRange]) -> list[bytes]:
-    """Return the two fields of a request that hold a list of ranges."""
-    numbers: list[int] = []
-    keys = []
-    for key, offset, length in ranges:
-        numbers += len(key), offset, length
-        keys.append(key)
-    return [array.array("q", numbers).tobytes(), b"".join(keys)]
 
 
 class RangeFetcher(Fetcher):

@@ -1,4 +1,4 @@
-"""Shared memory that the agent reads values straight into.
+"""Shared memory that the agent reads values straight into, and writes them straight from.
 
 A *segment* is a memfd, so it does not count against /dev/shm and cannot outlive its users. It
 belongs to this process, and no client or agent owns it. internal/frontend/agent/segment.go has the
@@ -25,9 +25,9 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 
 from .._errors import Error, ExhaustedError, from_failure
-from .buffer import create_memfd, fork_count, libc_error
+from .buffer import address_of, create_memfd, fork_count, libc_error
 from .connection import Cancellation, Connection, Fields, Op, Pool, Response, Scope, new_handle
-from .ranges import EncodedRange, range_fields
+from .range_fields import EncodedRange, range_fields
 
 _ALIGNMENT = 64  # that of PyTorch's allocator
 
@@ -104,6 +104,11 @@ class Segment:
         start += self._offset
         return memoryview(self._mapping)[start : start + size]
 
+    def share(self, pool: Pool) -> int:
+        """Return the descriptor for a request of `pool`, whose agent maps it until `close`."""
+        self._mapped_by[pool] = os.getpid()
+        return self._fd
+
     def fill(
         self,
         pool: Pool,
@@ -114,10 +119,9 @@ class Segment:
         cancellation: Cancellation | None = None,
     ) -> Response:
         """Run a request that writes to the segment. It no longer does once this call has ended."""
-        self._mapped_by[pool] = os.getpid()
         args = {**args, "handle": self.handle}
         fill = cancellation.fill if cancellation else Connection.fill
-        return pool.run(fill, self._fd, op, fields, args, scope)
+        return pool.run(fill, self.share(pool), op, fields, args, scope)
 
     def fill_ranges(
         self,
@@ -236,7 +240,7 @@ def _free(handle: int) -> None:
 
 
 def find(view: memoryview) -> tuple[Segment, int] | None:
-    """Return the segment from `allocate` that holds some writable bytes, and their offset in it."""
+    """Return the segment from `allocate` that holds some bytes, and their offset in it."""
     if not _allocated or not view:
         return None
     address = address_of(view)
@@ -244,7 +248,3 @@ def find(view: memoryview) -> tuple[Segment, int] | None:
         if 0 <= address - segment.address <= segment.size - len(view):
             return segment, address - segment.address
     return None
-
-
-def address_of(memory: memoryview | mmap.mmap) -> int:
-    return ctypes.addressof(ctypes.c_char.from_buffer(memory))

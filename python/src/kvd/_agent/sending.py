@@ -1,18 +1,26 @@
 """Passes the bytes of a file that is being written to the agent.
 
-A shared buffer has room for two blocks, so that this process can fill one while the agent takes the
-other.
+The agent takes a large write straight from the caller's memory if that is in a segment. Any other
+write is copied to a shared buffer with room for two blocks, so that this process can fill one while
+the agent takes the other.
 """
 
 from __future__ import annotations
 
+from . import segment
 from .buffer import SharedBuffer
-from .connection import Connection, Op, Pool
+from .connection import Connection, Op, Pool, Scope
 
+_MIN_FROM_SEGMENT = 256 << 10  # copying less is faster than waiting for the agent
 _SMALL_BLOCK = 1 << 20
 # After each copy and each system call, a thread may wait for 5 ms to get the interpreter's lock
 # back. A file that gets large writes therefore has large blocks.
 _LARGE_BLOCK = 8 << 20
+
+
+def find_segment(view: memoryview) -> tuple[segment.Segment, int] | None:
+    """Return the segment from which the agent should take some bytes, and their offset in it."""
+    return segment.find(view) if len(view) >= _MIN_FROM_SEGMENT else None
 
 
 class Sender:
@@ -28,7 +36,12 @@ class Sender:
 
     def write(self, connection: Connection, view: memoryview) -> None:
         """Append some bytes. Nothing reads their memory once this call has ended."""
-        if view:
+        if found := find_segment(view):
+            source, start = found
+            self.flush(connection)
+            args = {"handle": source.handle, "start": start, "size": len(view)}
+            connection.fill(source.share(self._pool), Op.WRITE, (), args, Scope())
+        elif view:
             self._copy(connection, view)
 
     def flush(self, connection: Connection) -> None:
