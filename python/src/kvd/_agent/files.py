@@ -1,7 +1,7 @@
 """File objects that stream values of up to 5 TiB.
 
-Data passes to and from the agent in blocks. A shared buffer has room for two, so that this process
-can copy one while the agent transfers the other.
+Data comes from the agent in blocks. A shared buffer has room for two, so that this process can copy
+one while the agent transfers the other. Module `sending` handles the other direction.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from .._base.log import log
 from .._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
 from .._types import Info, decode_items, decode_key, encode_value
 from . import unclosed
-from .buffer import SharedBuffer
 from .connection import Connection, Op, Pool, Scope, new_handle
+from .sending import Sender
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 _READ_BLOCK = 8 << 20
 _MIN_READ = 4 << 10
-_WRITE_BLOCK = 1 << 20
 _END_OF_INPUT = StopIteration, StopAsyncIteration, EOFError, queue.Empty
 
 
@@ -226,18 +225,15 @@ class Writer(_BinaryFile):
     """The version of the value, once the file is closed."""
 
     _connection: Connection | None = None  # None once committed or aborted
-    _buffer: SharedBuffer | None = None
-    _slot = 0
     _is_abandoned = False  # whether a finalizer closes the file, instead of the program
 
     def __init__(
         self, pool: Pool, key: bytes, options: dict[str, Any], append: bool = False
     ) -> None:
+        self._sender = Sender(pool)
         self.name = decode_key(key)
         self._pool = pool
         self._pid = os.getpid()
-        self._start = 0  # of the block that is being filled, in the shared buffer
-        self._pending = 0  # bytes in that block
         self._error: BaseException | None = None
         self._earlier_exceptions = _exceptions_in_progress()
         self.mode = "ab" if append else "wb"
@@ -254,17 +250,7 @@ class Writer(_BinaryFile):
     def write(self, data: Memory, /) -> int:
         view = encode_value(data)
         with self._use_connection() as connection:
-            rest = view
-            while rest:
-                if not self._buffer:
-                    self._slot, self._buffer = connection.buffer(2 * _WRITE_BLOCK)
-                size = min(len(rest), _WRITE_BLOCK - self._pending)
-                start = self._start + self._pending
-                self._buffer.memory[start : start + size] = rest[:size]
-                self._pending += size
-                rest = rest[size:]
-                if self._pending == _WRITE_BLOCK:
-                    self._send_pending(connection)
+            self._sender.write(connection, view)
             self._position += len(view)
         return len(view)
 
@@ -277,7 +263,7 @@ class Writer(_BinaryFile):
     def abort(self) -> None:
         """Close the file and discard its contents, unless they are already committed."""
         connection, self._connection = self._connection, None
-        self._buffer = None
+        self._sender.close()
         self._earlier_exceptions = []
         if connection:
             connection.close()
@@ -340,26 +326,10 @@ class Writer(_BinaryFile):
                 "write it in a with block, or call close or abort"
             )
 
-    def _send_pending(self, connection: Connection) -> None:
-        """Pass the current block to the agent, and switch to the other one."""
-        if self._pending:
-            self._await_block(connection)
-            args = {"start": self._start, "size": self._pending}
-            connection.send(Op.WRITE, args=args, slot=self._slot)
-            self._start = _WRITE_BLOCK - self._start
-            self._pending = 0
-
-    @staticmethod
-    def _await_block(connection: Connection) -> None:
-        """Wait until the agent has taken the block that was sent last, and raise its error."""
-        if not connection.ready:
-            connection.receive()
-
     def _commit(self) -> None:
         try:
             with self._use_connection() as connection:
-                self._send_pending(connection)
-                self._await_block(connection)
+                self._sender.flush(connection)
                 _, trailer = connection.mutate(Op.COMMIT)
             self.version, self._connection = trailer["result"], None
             self._pool.release(connection)
