@@ -14,7 +14,7 @@ import kvd
 from cluster import running
 
 PRELUDE = """
-import atexit, gc, multiprocessing, sys
+import atexit, gc, multiprocessing, signal, sys
 import fsspec, kvd
 url = sys.argv[1]
 run = kvd.Client(url, writable=True)
@@ -24,6 +24,9 @@ def break_bucket():
     input()
 def save(*_):
     run.put("model", b"weights")
+def save_and_continue(*_):
+    save()
+    print("continued", flush=True)
 def crash():
     save()
     raise ZeroDivisionError
@@ -35,6 +38,14 @@ def in_child(target, method):
 def give_up():
     save()
     sys.exit(3)
+def close_stderr():
+    sys.stderr = open("/dev/null", "w")
+    sys.stderr.close()
+def exit_in_close():
+    save()
+    signal.signal(signal.SIGALRM, lambda *_: sys.exit(0))
+    signal.setitimer(signal.ITIMER_REAL, 0.2)
+    run.close()
 if __name__ == "__main__":
     fs.exists(url + "/model")
     break_bucket()
@@ -44,6 +55,8 @@ WAITS = {
     "exit": "save()",
     "close": "save(); run.close(); import os; os._exit(0)",
     "sys.exit": "save(); sys.exit(0)",
+    "closed log": "close_stderr(); save()",
+    "sys.exit in close": "exit_in_close()",
     "fsspec": "fs.pipe(url + '/model', b'weights')",
     "collected client": "save(); del run, fs; gc.collect()",
     "handled exception": "import contextlib\n    with contextlib.suppress(Exception), run: crash()",
@@ -132,8 +145,56 @@ def test_failed_upload_fails_the_process(job, statement, tmp_path):
     with job(local_file + statement, ReadOnly=True) as process:
         errors = process.stderr.read()
         assert process.wait() == 1, errors
-    assert errors.count("the cluster keeps uploading") == 1, errors
+    # The main process does not know whether its program has looked at the child's status.
+    assert errors.count("the cluster keeps uploading") == 1 + ("in_child" in statement), errors
     assert (tmp_path / "log").read_text() == "kept"
+
+
+@pytest.mark.parametrize(
+    ("statement", "status"),
+    [
+        ("save(); sys.exit(3)", 3),
+        ("save(); raise SystemExit(0)", 1),
+        ("close_stderr(); save()", 1),
+        ("sys.stderr = open('/dev/full', 'w'); save(); sys.exit(3)", 3),
+    ],
+    ids=["failure", "success", "closed log", "full log"],
+)
+def test_status_after_a_failed_upload(job, statement, status):
+    with job(statement, ReadOnly=True) as process:
+        errors = process.stderr.read()
+        assert process.wait() == status, errors
+
+
+@pytest.mark.parametrize(
+    ("ending", "faults", "error"),
+    [
+        ("file.close()", {"ReadOnly": True}, "OriginDeniedError"),
+        ("try: [][0]\n    except IndexError: file.close()", {}, "InvalidError"),
+    ],
+    ids=["denied", "discarded"],
+)
+def test_task_fails_if_the_main_process_lacks_kvd(writable_s3, key, ending, faults, error):
+    script = f"""
+import concurrent.futures, multiprocessing, sys
+def save():
+    import kvd
+    file = kvd.Client("s3://writable/{key}", writable=True).open("model", "wb")
+    print("opened", flush=True)
+    commands.readline()
+    {ending}
+commands = open("/dev/stdin")
+with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as executor:
+    print(type(executor.submit(save).exception()).__name__)
+"""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with running(sys.executable, "-c", script, **pipes) as process:
+        assert process.stdout.readline() == "opened\n"
+        writable_s3.set_faults(**faults)
+        try:
+            assert process.communicate("\n")[0] == f"{error}\n"
+        finally:
+            writable_s3.set_faults()
 
 
 @pytest.mark.parametrize("name", DOES_NOT_WAIT)

@@ -46,6 +46,9 @@ def test_exception_in_fsspec_open(fs, path, error, mode, codec, caplog):
         file.write(b"fragment" if mode == "wb" else "fragment")
         raise error
     assert raised.value is error and error.__context__ is None
+    if isinstance(error, SystemExit):
+        with pytest.raises(kvd.InvalidError, match="SystemExit"):
+            fs.flush(path)
     assert fs.cat(path) == OLD
     assert f"closed during {type(error).__name__}" in caplog.text
 
@@ -113,8 +116,6 @@ def test_emergency_save(fs, path):
             with contextlib.suppress(KeyError):
                 {}.pop("handled inside the block")
             file.write(b"emergency")
-    with pytest.raises(kvd.InvalidError, match="never closed"):
-        fs.exists(path)
     assert fs.cat(path) == b"emergency"
     assert fs.exists(f"{path}.later")
 
@@ -235,7 +236,7 @@ def test_close_at_the_end_of_an_iterator(fs, path):
 @pytest.mark.parametrize("error", [EOFError, queue.Empty])
 def test_close_at_what_may_be_the_end_of_the_input(fs, path, error):
     close_while_handling(fs.open(path, "wb"), error)
-    with pytest.raises(kvd.InvalidError, match="close it after the except block"):
+    with pytest.raises(kvd.InvalidError, match="close it after the except or finally block"):
         fs.cat(path)
     assert fs.cat(path) == OLD
 

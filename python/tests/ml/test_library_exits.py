@@ -1,25 +1,101 @@
-"""The tests of test_exit.py and test_failed_saves.py that need PyTorch or pyarrow."""
+"""The tests of test_exit.py, test_endings.py and test_failed_saves.py that need other libraries."""
+
+import io
+import itertools
 
 import pytest
 import test_exit
 import test_failed_saves
+from ending_job import LIBRARY_PROCESSES
+from test_endings import check
 from test_failed_saves import OLD, run
 
 job = test_exit.job
+in_bucket = test_exit.in_bucket
 fs = test_failed_saves.fs
 path = test_failed_saves.path
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_loader_worker_does_not_wait(job, method):
-    statement = (
-        "from torch.utils.data import DataLoader; "
-        f"list(DataLoader([0], num_workers=1, collate_fn=save, multiprocessing_context={method!r}))"
-    )
-    with job(statement, Failure="unavailable") as process:
-        errors = process.stderr.read()
-        assert process.wait() == 0, errors
-    assert "waiting for the uploads" not in errors
+@pytest.mark.parametrize(
+    ("process", "cell"),
+    list(
+        itertools.product(
+            LIBRARY_PROCESSES,
+            [
+                ("Client.open", "end_block", "slow"),
+                ("fsspec.open", "end_block", "denying"),
+                ("fs.open", "leave_open", "working"),
+            ],
+        )
+    ),
+    ids=str,
+)
+def test_ending(writable_s3, key, process, cell):
+    opener, ending, bucket = cell
+    check(writable_s3, key, opener, ending, process, bucket)
+
+
+LOAD = "list(DataLoader([0], num_workers=1, collate_fn=save, multiprocessing_context={!r}))"
+KEEPS_RUNNING = {
+    "forked loader": LOAD.format("fork") + "; print('continued', flush=True)",
+    "spawned loader": LOAD.format("spawn") + "; print('continued', flush=True)",
+    "rank": "spawn(save_and_continue)",
+    "daemonic rank": "spawn(save_and_continue, daemon=True)",
+}
+
+
+@pytest.mark.parametrize("name", KEEPS_RUNNING)
+def test_training_continues_during_the_upload(job, writable_s3, in_bucket, name):
+    imports = "from torch.utils.data import DataLoader; from torch.multiprocessing import spawn; "
+    with job(imports + KEEPS_RUNNING[name], Failure="unavailable") as process:
+        assert process.stdout.readline() == "continued\n", process.stderr.read()
+        test_exit.await_progress(process)
+        writable_s3.set_faults()
+        assert process.wait() == 0, process.stderr.read()
+    assert in_bucket("model") == b"weights"
+
+
+def test_wrapper_that_is_collected_after_a_handled_error(fs, path):
+    script = """
+import pyarrow as pa, pyarrow.parquet as pq
+def save():
+    table = pa.table({"x": [1]})
+    writer = pq.ParquetWriter(path, table.schema, filesystem=fs)
+    writer.write_table(table)
+    raise IndexError
+try:
+    save()
+except IndexError:
+    pass
+"""
+    result = run(script, path)
+    assert result.returncode == 1 and "never closed" in result.stderr, result.stderr
+    assert fs.cat(path) == OLD
+
+
+READS = {
+    "pyarrow": "import pyarrow.parquet as pq; pq.read_table(path, filesystem=fs)",
+    "unfinished scan": "import pyarrow.dataset as d; d.dataset([path] * 30, filesystem=fs).head(1)",
+    "polars": "import polars; polars.read_parquet(fs.open(path))",
+    "duckdb": "import duckdb; duckdb.register_filesystem(fs); "
+    "duckdb.read_parquet('kvd://' + path).fetchall()",
+    "h5py": "import h5py; file = h5py.File(fs.open(path + '.h5')); file['x'][:]",
+}
+
+
+@pytest.mark.parametrize("library", READS)
+def test_read_in_the_last_line(fs, path, library):
+    import h5py
+    import pyarrow.parquet
+
+    table = pyarrow.table({"x": range(100_000)})
+    pyarrow.parquet.write_table(table, path, filesystem=fs, row_group_size=10_000)
+    with h5py.File(data := io.BytesIO(), "w") as file:
+        file["x"] = range(1000)
+    fs.pipe(f"{path}.h5", data.getvalue())
+    for _ in range(4):  # most runs would abort if the exit ignored Arrow's threads
+        result = run(READS[library], path)
+        assert (result.returncode, result.stderr) == (0, "")
 
 
 @pytest.mark.parametrize("error", ["ZeroDivisionError", "KeyboardInterrupt"])

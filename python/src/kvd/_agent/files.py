@@ -9,19 +9,18 @@ from __future__ import annotations
 import contextlib
 import errno
 import io
-import opcode
 import operator
 import os
-import queue
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, BinaryIO
+from concurrent.futures import CancelledError
+from typing import TYPE_CHECKING, Any
 
-from .._base.log import log
+from .._base.threads import native_call
 from .._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
-from .._types import Info, decode_items, decode_key, encode_value
-from . import unclosed
+from .._types import Info, decode_items, encode_value
 from .connection import Connection, Op, Pool, Scope, new_handle
+from .saves import AtomicFile
 from .sending import Sender
 
 if TYPE_CHECKING:
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
 
 _READ_BLOCK = 8 << 20
 _MIN_READ = 4 << 10
-_END_OF_INPUT = StopIteration, StopAsyncIteration, EOFError, queue.Empty
 
 
 def describe(connection: Connection, op: int, key: bytes, scope: Scope, args: object = 0) -> Info:
@@ -56,7 +54,8 @@ class _RawReader(io.RawIOBase):
         self._handle = new_handle()
         self._pid = 0  # of the process that has opened the handle
         args = {"handle": self._handle, "again": again}
-        self.info = pool.run(describe, Op.OPEN, key, scope, args)
+        with native_call:
+            self.info = pool.run(describe, Op.OPEN, key, scope, args)
         self._pid = os.getpid()
         self.name = self.info.key
 
@@ -86,7 +85,8 @@ class _RawReader(io.RawIOBase):
         size = max(0, min(self.info.size - self._position, wanted))
         target = memoryview(buffer).cast("B")[:size]
         if target:
-            self._pool.run(self._read, target)
+            with native_call:
+                self._pool.run(self._read, target)
         self._position += len(target)
         self._sequential += len(target)
         return len(target)
@@ -133,7 +133,8 @@ class _RawReader(io.RawIOBase):
             return
         super().close()
         if self._pid == os.getpid() and not sys.is_finalizing():
-            with contextlib.suppress(Error):  # the agent closes the value along with the client
+            # If the request fails, the agent closes the value along with the client.
+            with contextlib.suppress(Error, CancelledError), native_call:
                 self._pool.run(Connection.call, Op.CLOSE, (), self._handle)
 
 
@@ -179,67 +180,38 @@ class Reader(io.BufferedReader):
         return super().readinto(buffer)
 
 
-def _exceptions_in_progress() -> list[BaseException]:
-    """Return the exception that this thread is handling, and those that it has interrupted."""
-    errors: list[BaseException] = []
-    error = sys.exc_info()[1]
-    while error is not None and not any(error is each for each in errors):
-        errors.append(error)
-        error = error.__context__
-    return errors
-
-
-def _is_leaving_with_block(error: BaseException) -> bool:
-    """Report whether a `with` statement is handling an exception, and not `except` or `finally`."""
-    if not error.__traceback__:
-        return False
-    frame = error.__traceback__.tb_frame
-    return frame.f_code.co_code[frame.f_lasti] == opcode.opmap["WITH_EXCEPT_START"]
-
-
-if TYPE_CHECKING:
-    # Functions such as torch.save are annotated to take an IO[bytes]. Type checkers accept only its
-    # subclasses, to which their stubs add the standard library's files in this way.
-    class _BinaryFile(io.BufferedIOBase, BinaryIO):
-        name: str
-        mode: str
-else:
-    _BinaryFile = io.BufferedIOBase
-
-
-class Writer(_BinaryFile):
+class Writer(AtomicFile):
     """A binary file that replaces a value atomically when it is closed. See `Client.open`.
 
-    The key is left unchanged if a write fails, if the `with` block raises an exception, or if the
-    file is never closed. The same holds if the file is closed during an exception that began after
-    it was opened, as by a `finally` clause, unless the file appends or an `except` block has caught
-    `StopIteration`. Writes are buffered, so the failure of one write may be raised by a later write
-    or by `close`.
+    The file is stored, or the program is told:
 
-    A file that is neither closed nor aborted is an error. Once the file has been garbage-collected,
-    the next `Client.flush`, or `Client.open` for writing, raises `InvalidError` unless it is called
-    in an `except` block. Otherwise the process exits with status 1.
+    - If a write or `close` raises an error, or an error ends the `with` block, the key is left
+      unchanged. Writes are buffered, so the failure of one may be raised by a later call.
+    - A file that may be incomplete is discarded too. That is the case if `sys.exit` or the end of a
+      generator leaves its block, if it is never closed or only by a finalizer, or if it is closed
+      while an exception that began after it was opened is being handled. The last does not apply to
+      an append, or to `StopIteration`.
+    - Such a loss is logged. The next `Client.flush` that covers the key then raises `InvalidError`,
+      or else the process exits with status 1. If the file was never closed, opening another key for
+      writing raises that error too, except in an `except` block.
+    - Calling `abort`, or storing the key, settles the loss.
     """
 
     version = 0
     """The version of the value, once the file is closed."""
 
     _connection: Connection | None = None  # None once committed or aborted
-    _is_abandoned = False  # whether a finalizer closes the file, instead of the program
 
     def __init__(
         self, pool: Pool, key: bytes, options: dict[str, Any], append: bool = False
     ) -> None:
         self._sender = Sender(pool)
-        self.name = decode_key(key)
         self._pool = pool
-        self._pid = os.getpid()
         self._error: BaseException | None = None
-        self._earlier_exceptions = _exceptions_in_progress()
-        self.mode = "ab" if append else "wb"
         op = Op.APPEND if append else Op.CREATE
         self._connection, (_, trailer) = pool.begin(Connection.call, op, [key], options)
         self._position: int = trailer.get("result", 0)
+        super().__init__(pool, key, append)
 
     def writable(self) -> bool:
         return True
@@ -254,77 +226,20 @@ class Writer(_BinaryFile):
             self._position += len(view)
         return len(view)
 
-    def close(self) -> None:
-        """Commit the value. The errors are the same as for `Client.put`."""
-        self._discard_if_incomplete()
-        if not self.closed:
-            self._commit()
-
-    def abort(self) -> None:
-        """Close the file and discard its contents, unless they are already committed."""
-        connection, self._connection = self._connection, None
-        self._sender.close()
-        self._earlier_exceptions = []
-        if connection:
-            connection.close()
-        super().close()
-
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        if error_type is None:
-            self.close()
-        else:
-            self.abort()
-
-    def __del__(self) -> None:
-        # Do not close the file as the base class would: closing blocks and commits incomplete data.
-        self._discard_unclosed()
-
     @property
     def usable(self) -> bool:
         """Whether this process can still commit the file."""
         return self._connection is not None and not self._connection.closed
 
-    def _dealloc_warn(self, source: object) -> None:
-        """Note that a wrapper closes the file only because the wrapper is being finalized.
+    def _store(self) -> None:
+        self._commit()
 
-        The wrappers of module `io` call this so that a local file can raise `ResourceWarning`.
-        """
-        self._is_abandoned = True
-
-    def _discard_if_incomplete(self) -> None:
-        """Abort a file that is about to be closed, if it may be only a part of a save."""
-        if self._is_abandoned:
-            self._discard_unclosed()
-            return
-        error = sys.exc_info()[1]
-        if self.closed or self.mode == "ab" or error is None:
-            return
-        if any(error is earlier for earlier in self._earlier_exceptions):
-            return
-        name = type(error).__name__
-        may_be_complete = isinstance(error, _END_OF_INPUT) and not _is_leaving_with_block(error)
-        if may_be_complete and isinstance(error, StopIteration | StopAsyncIteration):
-            return
-        self.abort()
-        if may_be_complete:
-            # A truncated gzip file raises EOFError too, and a stalled producer causes Empty.
-            unclosed.report(
-                f"discarded {self.name!r}: it was closed during {name}, so it may be incomplete; "
-                "close it after the except block, or call abort"
-            )
-        else:
-            log.warning("discarding %r: it was closed during %s", self.name, name)
-
-    def _discard_unclosed(self) -> None:
-        """Abort a file that the program has not closed, and report the loss."""
-        # Not `usable`, since the file is also lost if its client has been closed first.
-        is_lost = self._connection is not None and not self._error and self._pid == os.getpid()
-        self.abort()
-        if is_lost:
-            unclosed.report(
-                f"discarded {self.name!r}: the file was never closed, so it may be incomplete; "
-                "write it in a with block, or call close or abort"
-            )
+    def _drop(self) -> None:
+        connection, self._connection = self._connection, None
+        self._sender.close()
+        if connection:
+            connection.close()
+        super()._drop()
 
     def _commit(self) -> None:
         try:
@@ -332,9 +247,10 @@ class Writer(_BinaryFile):
                 self._sender.flush(connection)
                 _, trailer = connection.mutate(Op.COMMIT)
             self.version, self._connection = trailer["result"], None
+            self._stored()
             self._pool.release(connection)
         finally:
-            self.abort()
+            self._drop()
 
     @contextlib.contextmanager
     def _use_connection(self) -> Iterator[Connection]:
@@ -348,4 +264,5 @@ class Writer(_BinaryFile):
         except BaseException as error:
             self._error = error
             self._connection.close()
+            self._failed(error)
             raise

@@ -1,7 +1,11 @@
-"""Steps that run when the process ends normally, and that can make its exit status a failure.
+"""Steps that run when the process ends, and that can make its exit status a failure.
 
 `atexit` alone is not enough. Python ignores the exceptions of its handlers, a later handler may
-still save something, and a child that `multiprocessing` has forked runs no handlers at all.
+still save something, and a forked child ends with `os._exit`. The steps therefore run in one of two
+places, both of which come after the program's threads and handlers have finished:
+
+- An interpreter that shuts down runs them when it releases the arguments of its `atexit` handlers.
+- A child process runs them in `os._exit`, which this module wraps once the child has a step.
 """
 
 from __future__ import annotations
@@ -9,57 +13,126 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
+import functools
 import os
 import signal
 import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
+from typing import Any, NoReturn
 
+from . import processes
 from .log import log
 
-_LIBC = ctypes.CDLL(None)
-_LAST_PRIORITY = -1000  # of a finalizer in multiprocessing
+Step = Callable[[], None]
 
-_steps: dict[Callable[[], None], bool] = {}  # in order; true for those that also follow a crash
+_LIBC = ctypes.CDLL(None)
+_exit_at_once = os._exit
+
+_first_steps: dict[Step, None] = {}
+_normal_steps: dict[Step, None] = {}
+_bootstrap: FrameType | None = None  # the frame that calls the target of a `Process`
+_is_forked = False
+_is_child = False  # whether `os._exit` is wrapped for this process
+_is_abrupt = False
 _has_crashed = False
 
-os.register_at_fork(after_in_child=_steps.clear)
+
+def _reset_after_fork() -> None:
+    global _bootstrap, _is_forked, _is_child
+    _normal_steps.clear()
+    _bootstrap = None
+    _is_forked = True
+    _is_child = False
 
 
-def on_normal_exit(step: Callable[[], None], *, and_crash: bool = False) -> None:
+def on_exit(step: Step) -> None:
+    """Call `step` once when this process or a fork of it ends, even if it has crashed.
+
+    These steps come before those of `on_normal_exit`. Their exceptions are ignored.
+    """
+    _first_steps[step] = None
+
+
+def on_normal_exit(step: Step) -> None:
     """Call `step` at exit unless the process has crashed. If it raises, the process fails.
 
-    A step may be called more than once, so it must forget the work that it has done. With
-    `and_crash`, it is also called after a crash, but cannot change the exit status then.
+    A step that is added again during the exit is called again, so it must forget the work that it
+    has done.
     """
-    is_first = not _steps
-    _steps[step] = and_crash
+    _normal_steps[step] = None
     if sys.is_finalizing():  # the caller is the finalizer of a global, which outlives the handlers
         _end_interpreter()
-    elif is_first:
-        atexit.register(id, _AfterHandlers())
-        multiprocessing = sys.modules.get("multiprocessing")
-        if multiprocessing and multiprocessing.parent_process():
-            arguments = (_find_bootstrap(),)
-            multiprocessing.util.Finalize(None, _end_child, arguments, exitpriority=_LAST_PRIORITY)
+    elif not _is_child and (_is_forked or processes.current_child()):
+        _watch_child()
+
+
+def has_crashed() -> bool:
+    """Report whether the process is ending by an uncaught exception, or is a child that failed."""
+    return _has_crashed
+
+
+def skips_finalizers() -> bool:
+    """Report whether the process is ending without finalizing its objects, as a fork does."""
+    return _is_abrupt
+
+
+def fail_if_any_remain(messages: dict[Any, str]) -> None:
+    """Fail the process with those of `messages` that no finalizer removes during the shutdown."""
+    # The attributes of sys are the last that the interpreter releases.
+    vars(sys)["_kvd_after_modules"] = _AfterModules(messages)
 
 
 class _AfterHandlers:
     """An argument of an `atexit` handler. Python releases it once all handlers have run."""
 
     def __del__(self) -> None:
-        _end_interpreter()
+        # Since Python 3.12, multiprocessing itself drops and runs the handlers in a forked child.
+        # That child has not ended yet, and its threads may still be saving.
+        if not (_is_forked and sys._getframe().f_back):
+            _end_interpreter()
+
+
+class _AfterModules:
+    """See `fail_if_any_remain`. Its finalizer can use no global, because modules are gone."""
+
+    def __init__(self, messages: dict[Any, str]) -> None:
+        self._messages = messages
+        self._write = os.write
+        self._calls = _calls_that_fail(1)
+
+    def __del__(self) -> None:
+        for message in self._messages.values():
+            for call in self._calls:
+                call()
+            self._write(2, f"kvd: the process fails: {message}\n".encode(errors="replace"))
 
 
 def _end_interpreter() -> None:
     global _has_crashed
-    _has_crashed = _has_crashed or _has_uncaught_exception()
+    _has_crashed = _has_crashed or _has_uncaught_exception() or _has_target_failed()
     if status := _run_steps():
-        # The C library calls these in reverse order after Python has finished, which os._exit
-        # would prevent. Python thus still flushes the program's other files.
-        _LIBC["__cxa_atexit"](_LIBC["_exit"], ctypes.c_void_p(status), None)
-        _LIBC["__cxa_atexit"](_LIBC["fflush"], None, None)
+        for call in _calls_that_fail(status):
+            call()
+
+
+def _calls_that_fail(status: int) -> list[Callable[[], object]]:
+    """Return the calls that replace an exit status of 0 with `status`, and keep any other.
+
+    Python does not tell its handlers the argument of `sys.exit`, but the C library tells its own.
+    It calls them in reverse order after Python has flushed the program's other files:
+
+    1. `fflush(NULL)`.
+    2. `__cxa_finalize(s)`, where s is the program's status. If s is 0, that means NULL, which runs
+       all handlers of `__cxa_atexit` at once, and so `_exit(status)`. Otherwise it does nothing.
+    3. `_exit(s)`.
+    """
+    calls = [("__cxa_atexit", _LIBC["_exit"], ctypes.c_void_p(status), None)]
+    if hasattr(_LIBC, "on_exit"):  # musl lacks it, so there any status is replaced
+        calls += [("on_exit", _LIBC[name], None, None) for name in ("_exit", "__cxa_finalize")]
+    calls += [("__cxa_atexit", _LIBC["fflush"], None, None)]
+    return [functools.partial(_LIBC[name], *arguments) for name, *arguments in calls]
 
 
 def _has_uncaught_exception() -> bool:
@@ -70,46 +143,69 @@ def _has_uncaught_exception() -> bool:
     return traceback.tb_frame.f_globals.get("__name__") in ("__main__", "runpy")
 
 
-def _find_bootstrap() -> FrameType | None:
-    """Return the frame that calls the target of this `multiprocessing.Process`."""
-    code = sys.modules["multiprocessing.process"].BaseProcess._bootstrap.__code__
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    while frame and frame.f_code is not code:
-        frame = frame.f_back
-    return frame
+def _has_target_failed() -> bool:
+    """Report whether this is a spawned `Process` that has failed. It ends by `sys.exit`."""
+    return bool(_bootstrap and _bootstrap.f_locals.get("exitcode"))
 
 
-def _end_child(bootstrap: FrameType | None) -> None:
-    """Handle the end of the target of a `multiprocessing.Process`."""
-    global _has_crashed
-    error = sys.exc_info()[1]
-    if error is not None:
-        _has_crashed = not isinstance(error, SystemExit) or bool(error.code)
-    elif bootstrap:  # since Python 3.13, that frame has handled the exception by now
-        _has_crashed = bool(bootstrap.f_locals.get("exitcode"))
-    if sys.modules["multiprocessing"].get_start_method() == "spawn":
-        return  # it goes on to end like any interpreter
-    if status := _run_steps():
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(status)  # as a forked child would anyway
+def _watch_child() -> None:
+    global _bootstrap, _is_child
+    _is_child = True
+    vars(os)["_exit"] = _end_child
+    if child := processes.current_child():
+        code = type(child)._bootstrap.__code__
+        frame = sys._current_frames().get(threading.main_thread().ident or 0)
+        while frame and frame.f_code is not code:
+            frame = frame.f_back
+        _bootstrap = frame
+
+
+def _end_child(status: int) -> NoReturn:
+    """Stand in for `os._exit`."""
+    global _has_crashed, _is_abrupt
+    try:
+        if _is_child:
+            _has_crashed = status != 0
+            _is_abrupt = True
+            status = _run_steps() or status
+    finally:
+        _exit_at_once(status)
 
 
 def _run_steps() -> int:
     """Return the exit status that the steps call for."""
-    if _has_crashed:
-        for step, follows_crash in list(_steps.items()):
-            if follows_crash:
-                with contextlib.suppress(Exception):
-                    step()
-        return 0
+    first_steps = list(_first_steps)
+    _first_steps.clear()
+    was_stderr_working = not _has_crashed and _flush_stderr()
     status = 0
-    for step in list(_steps):
-        try:
-            step()
-        except KeyboardInterrupt:
-            return 128 + signal.SIGINT
-        except BaseException as error:  # which includes the SystemExit of a signal handler
-            log.error("exiting with status 1: %s", error)
-            status = 1
+    try:
+        for step in first_steps:
+            with contextlib.suppress(Exception):
+                step()
+        while _normal_steps and not _has_crashed:
+            step = next(iter(_normal_steps))
+            del _normal_steps[step]
+            try:
+                step()
+            except (Exception, SystemExit) as error:  # a signal's handler may call sys.exit
+                log.error("the process fails: %s", str(error) or repr(error))
+                status = 1
+    except KeyboardInterrupt:
+        status = 128 + signal.SIGINT
+    except SystemExit:
+        status = 1
+    if was_stderr_working and not _flush_stderr():
+        sys.stderr = None  # or Python would exit with 120 because it cannot write our messages
     return status
+
+
+def _flush_stderr() -> bool:
+    try:
+        sys.stderr.flush()
+    except Exception:
+        return False
+    return True
+
+
+os.register_at_fork(after_in_child=_reset_after_fork)
+atexit.register(id, _AfterHandlers())

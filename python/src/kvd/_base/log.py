@@ -1,6 +1,9 @@
 """The package's logger."""
 
+import contextlib
 import logging
+import sys
+from typing import Any
 
 
 def _name_source(record: logging.LogRecord) -> bool:
@@ -9,8 +12,22 @@ def _name_source(record: logging.LogRecord) -> bool:
     return True
 
 
-log = logging.getLogger("kvd")
-log.addFilter(_name_source)
+class _Log(logging.LoggerAdapter):  # type: ignore[type-arg]
+    """Never raises, so that a closed `sys.stderr` cannot interrupt a save or a wait for uploads."""
+
+    def log(self, level: int, msg: object, *args: object, **options: Any) -> None:
+        try:
+            self.logger.log(level, msg, *args, stacklevel=_STACK_LEVEL, **options)
+        except Exception:
+            with contextlib.suppress(Exception):
+                print("kvd:", str(msg) % args, file=sys.__stderr__)
+
+
+# Before Python 3.11, the search for a record's source also counts the frames of module logging.
+_STACK_LEVEL = 2 if sys.version_info >= (3, 11) else 3
+
+log = _Log(logging.getLogger("kvd"))
+log.logger.addFilter(_name_source)
 
 
 def counted(number: int, noun: str) -> str:

@@ -1,11 +1,17 @@
-"""Threads that an interrupt can stop while they wait for a bucket."""
+"""Threads that an interrupt or the exit can stop while they wait for a bucket."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+
+from .exit import on_exit, skips_finalizers
+
+_QUIET_SECONDS = 0.1
 
 _worker = threading.local()
 
@@ -32,7 +38,53 @@ def thread_pool(size: int) -> Iterator[ThreadPoolExecutor]:
 
 
 def raise_if_canceled() -> None:
-    """Raise `CancelledError` in a thread of a `thread_pool` whose results are no longer wanted."""
+    """Raise `CancelledError` in a thread whose results are no longer wanted."""
     canceled = getattr(_worker, "canceled", None)
-    if canceled and canceled.is_set():
+    if (canceled and canceled.is_set()) or (native_call.is_ending and _is_native()):
         raise CancelledError
+
+
+class _NativeCalls:
+    """Marks a call that releases the interpreter's lock, in case a native thread makes it.
+
+    Libraries such as Arrow read and close files in their own threads, even after the program's last
+    line. Python does not wait for those, but ends each one that wants the lock during the shutdown,
+    and C++ then aborts the process. So the exit refuses their new calls, and waits until they have
+    been quiet for a moment.
+    """
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self.is_ending = False
+        self._running: list[None] = []
+        self._latest = 0.0
+
+    def __enter__(self) -> None:
+        if _is_native():
+            self._latest = time.monotonic()
+            raise_if_canceled()
+            self._running.append(None)
+
+    def __exit__(self, *_: object) -> None:
+        if _is_native():
+            self._latest = time.monotonic()
+            self._running.pop()
+
+    def end(self) -> None:
+        self.is_ending = True
+        if self._latest and not skips_finalizers():
+            self._latest = time.monotonic()
+            while self._running or time.monotonic() < self._latest + _QUIET_SECONDS:
+                time.sleep(_QUIET_SECONDS / 10)
+
+
+def _is_native() -> bool:
+    """Report whether module `threading` has not started the current thread."""
+    return isinstance(threading.current_thread(), threading._DummyThread)
+
+
+native_call = _NativeCalls()
+os.register_at_fork(after_in_child=native_call.reset)
+on_exit(native_call.end)

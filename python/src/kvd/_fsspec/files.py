@@ -6,8 +6,8 @@ import contextlib
 import errno
 import functools
 import io
+import os
 import sys
-import traceback
 import weakref
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +16,7 @@ from fsspec.caching import BaseCache
 from fsspec.compression import compr
 from fsspec.spec import AbstractBufferedFile
 
-from .._agent import unclosed
+from .._agent import saves
 from .._agent.connection import Op, Scope
 from .._agent.files import Reader, Writer, describe
 from .._client import Client
@@ -80,11 +80,10 @@ class WriteFile(Writer):
 
     Like every fsspec file, and unlike `Writer`, it is committed when it is garbage-collected. But
     nothing tells a forgotten `close` from a save that has failed, so such a file never replaces
-    another. It is discarded instead, and module `unclosed` reports that.
+    another. It is discarded instead, as module `saves` describes.
     """
 
     blocksize = COPY_BLOCK
-    autocommit = False  # until the constructor has finished
 
     def __init__(
         self,
@@ -97,6 +96,8 @@ class WriteFile(Writer):
     ) -> None:
         # A transaction has yet to commit the files that were closed before this one is opened.
         options = {**options, "ordered_by_commit": not autocommit}
+        saves.raise_unclosed(client._pool, encode_key(key))
+        self.autocommit = autocommit
         super().__init__(client._pool, encode_key(key), options, append)
         self.fs = fs
         self.path = fs._strip_protocol(f"{client.namespace}/{key}")
@@ -105,9 +106,6 @@ class WriteFile(Writer):
         # Refer to the connection from outside the file. If both were garbage in one reference
         # cycle, the collector would close the connection before __del__ could commit.
         weakref.finalize(self, id, self._connection).atexit = False
-        if autocommit:
-            unclosed.watch(self)
-        self.autocommit = autocommit
 
     @property
     def loc(self) -> int:
@@ -116,9 +114,8 @@ class WriteFile(Writer):
     def flush(self, force: bool = False) -> None:
         """Do nothing. As in object stores, the contents are stored when the file is closed."""
 
-    def close(self) -> None:
-        self._discard_if_incomplete()
-        if self.autocommit and not self.closed:
+    def _store(self) -> None:
+        if self.autocommit:
             self.commit()
         io.BufferedIOBase.close(self)
 
@@ -133,38 +130,24 @@ class WriteFile(Writer):
         self.fs._file_created(self.path)
 
     def discard(self) -> None:
-        self.abort()
+        error = sys.exc_info()[1]
+        if error and saves.is_leaving_with_block(error):  # that of the transaction
+            self._end_block(error)
+        else:
+            self.abort()
 
-    def _discard_unclosed(self) -> None:
-        """Abort a file that the program has not closed, unless it destroys no other value."""
+    def _can_store_unclosed(self) -> bool:
         if not self.usable or self.mode == "ab":
-            return
+            return self.usable
         scope = Scope(encode_consistency("linearizable"), timeout_ns=self._pool.timeout_ns)
         try:
             self._pool.run(describe, Op.STAT, encode_key(self.name), scope, {})
-            reason = "it would replace an existing file"
-        except NotFoundError:
-            return
         except Error as error:
-            reason = f"it might replace an existing file ({error})"
-        self.abort()
-        unclosed.report(
-            f"discarded {self.name!r}: the file was never closed, so it may be incomplete, and "
-            f"{reason}; write it in a with block, or call close"
-        )
+            return isinstance(error, NotFoundError)
+        return False
 
     def __reduce__(self) -> Any:
         raise InvalidError(f"cannot pickle {self.path!r}: it is open for writing")
-
-    def __del__(self) -> None:
-        self._is_abandoned = True
-        try:
-            if self.usable and self.autocommit:
-                self.close()
-        except Exception as error:  # which Python would ignore
-            unclosed.report(f"failed to store {self.path!r}, which was never closed: {error}")
-        finally:
-            self.abort()
 
 
 class CompressedFile(io.BufferedIOBase):
@@ -186,17 +169,31 @@ class CompressedFile(io.BufferedIOBase):
         if self.closed:
             return
         super().close()
-        if not self._file.closed:
-            with self._file:
-                self._stream.close()
+        if self._file.closed:
+            return
+        try:
+            self._stream.close()
+        except BaseException as error:
+            self._file._end_block(error)
+            raise
+        self._file.close()
 
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        if error_type is None:
+    def abort(self) -> None:
+        """Close the file and discard its contents, unless they are already committed."""
+        self._file.abort()
+        self._close_discarded()
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if error is None:
             self.close()
         else:
-            self._file.abort()
-            with contextlib.suppress(Exception):  # the compressor cannot write to an aborted file
-                self.close()
+            self._file._end_block(error)
+            self._close_discarded()
+
+    def _close_discarded(self) -> None:
+        super().close()
+        with contextlib.suppress(Exception):  # the compressor cannot write to a discarded file
+            self._stream.close()
 
     def _dealloc_warn(self, source: object) -> None:
         self._file._dealloc_warn(source)
@@ -212,11 +209,23 @@ class TextFile(io.TextIOWrapper):
 
     buffer: Any
 
+    def abort(self) -> None:
+        """Close the file and discard its contents, unless they are already committed."""
+        self.buffer.abort()
+
     def __exit__(self, error_type: type[BaseException] | None, *details: Any) -> None:
         if error_type is None:
             self.close()
         else:
             self.buffer.__exit__(error_type, *details)
+
+
+def discard_cached(client: Client, key: str, local_path: str) -> None:
+    """Discard the local file of an upload for which `is_upload_of_failed_save` holds."""
+    with contextlib.suppress(FileNotFoundError):  # open_files uploads each file twice
+        os.remove(local_path)  # the cache would otherwise serve the fragment
+        if error := sys.exc_info()[1]:
+            saves.note_discarded(client._pool, encode_key(key), error)
 
 
 def is_upload_of_failed_save() -> bool:
@@ -229,7 +238,7 @@ def is_upload_of_failed_save() -> bool:
     error = sys.exc_info()[1]
     if error is None:
         return False
-    for frame, _ in traceback.walk_stack(sys._getframe()):
+    for frame in saves.callers():
         package = frame.f_globals.get("__name__", "").partition(".")[0]
         if package == "fsspec" and frame.f_code.co_name == "__exit__":
             # LocalTempFile names the arguments of __exit__, whereas OpenFile takes them as a tuple.

@@ -49,20 +49,12 @@ class KvdFileSystem(Changes):
     for up to a minute. Asking fsspec for the file system again does not help, because fsspec reuses
     its instances. To see the new version immediately, call `invalidate_cache`.
 
-    A save that fails leaves the old file in place:
+    A file is stored, or the program is told, by the rules of `kvd.Writer`. In addition:
 
-    - A file that is closed during an exception that began after it was opened is discarded with a
-      warning, and the exception propagates.
-    - A file may be closed in an `except` or `finally` block for the end of its input. After
-      `StopIteration`, the file is stored. After `EOFError` or `queue.Empty`, it is discarded with
-      the `InvalidError` described below, so close it after the block.
-    - A file that is never closed, and replaces nothing, is stored when it is garbage-collected.
-    - A file that is never closed, and would replace another file, is discarded. The next call
-      outside an `except` block raises `InvalidError`, or else the process exits with status 1.
-    - A file that is opened for appending is stored in all of these cases, unless the `with` block
-      of `open` raises.
-    - A file that is written through `simplecache::` or a similar cache is discarded if its `with`
-      block raises, and is stored if you call `close` yourself.
+    - A file that is never closed is stored when it is garbage-collected, if it appends or replaces
+      nothing.
+    - A file that is written through `simplecache::` or a similar cache reaches kvd only when it is
+      closed. It is discarded if an exception ends its `with` block, and is otherwise stored.
 
     Closing a file also syncs it, so you can ignore PyTorch's warning about fsync.
 

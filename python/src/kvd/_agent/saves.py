@@ -1,0 +1,405 @@
+"""The one rule for files that are being written: a file is stored, or the program is told.
+
+1. A file is stored when the program closes it, and is discarded when the program aborts it.
+2. If an error ends the file's `with` block, the file is discarded, and that error is the report.
+3. Any other file that may be a fragment is discarded as a *loss*. That is a file whose block ends
+   by `sys.exit` or with its generator, that is closed while a newer exception is being handled, or
+   that is never closed. A close from a finalizer counts as no close.
+4. A loss is logged at once, and fails the next flush or else the exit.
+5. Aborting the file, or storing its key, settles the loss.
+
+Three kinds of file cannot be a fragment that replaces a good file, so step 3 stores them: an append
+that is closed, a file that is closed after `StopIteration`, and an fsspec file that is never closed
+but replaces nothing.
+
+`close` does not raise a loss, because that would skip the rest of a handler that may save the job.
+A child posts its losses in a ledger, so that they also fail the main process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import opcode
+import os
+import sys
+import weakref
+from collections.abc import Iterable, Iterator
+from types import FrameType
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+from .._base import processes
+from .._base.exit import fail_if_any_remain, has_crashed, on_exit, on_normal_exit, skips_finalizers
+from .._base.ledger import Entry, Ledger
+from .._base.log import log
+from .._errors import InvalidError
+from .._types import decode_key
+from .connection import Pool
+
+if TYPE_CHECKING:
+    # Functions such as torch.save are annotated to take an IO[bytes]. Type checkers accept only its
+    # subclasses, to which their stubs add the standard library's files in this way.
+    class _BinaryFile(io.BufferedIOBase, BinaryIO):
+        name: str
+        mode: str
+else:
+    _BinaryFile = io.BufferedIOBase
+
+_UNCLOSED = "the file was never closed", "write it in a with block, or call close or abort"
+_UNCOMMITTED = "its transaction was never committed", "call commit or discard"
+_FINALIZE_CODE = weakref.finalize.__call__.__code__
+
+
+class _Save:
+    """What this process owes the program for one file. It outlives the file."""
+
+    file: weakref.ref[AtomicFile] | None = None
+    entry: Entry | None = None
+    is_unclosed = False
+    is_superseded = False  # whether the key has been stored since the file was opened
+
+    def __init__(self, name: str, key: str = "") -> None:
+        self.name = name  # see _full_name
+        self.key = key
+
+    @classmethod
+    def adopt(cls, entry: Entry, fields: dict[str, Any]) -> None:
+        """Make a child's loss one of this process."""
+        save = cls(fields["name"])
+        save.entry = entry
+        _posted.add(save)
+        _lost[save] = fields["message"]
+
+    def describe_loss(self, cause: str, remedy: str) -> str:
+        return f"discarded {self.key!r}: {cause}, so it may be incomplete; {remedy}"
+
+    def begin(self, file: AtomicFile) -> None:
+        self.file = weakref.ref(file)
+        _open[self] = self.describe_loss(*_UNCLOSED)
+        if processes.is_killed_when_done():  # so it will get no chance to report an open file
+            self._post(_open[self])
+        if not sys.is_finalizing():
+            on_normal_exit(_raise_at_exit)
+
+    def lose(self, message: str) -> None:
+        _open.pop(self, None)
+        log.error("%s", message)
+        _lost[self] = message
+        if not has_crashed():
+            self._post(message)
+        on_normal_exit(_raise_at_exit)
+
+    def settle(self) -> None:
+        _open.pop(self, None)
+        _lost.pop(self, None)
+        entry, self.entry = self.entry, None
+        if entry and self in _posted:
+            _posted.discard(self)
+            _ledger.settle(entry)
+            if self.file:  # or else the entry may be a child's, which that child can use again
+                _spare_entries.append(entry)
+
+    def _post(self, message: str) -> None:
+        try:
+            entry = self.entry or _spare_entries.pop()
+        except IndexError:
+            entry = None
+        fields = {"name": self.name, "message": message, "is_open": self in _open}
+        self.entry = _ledger.post(fields, entry)
+        _posted.add(self)
+
+
+_ledger = Ledger("losses")
+_open: dict[_Save, str] = {}  # with the message for the case that nothing ever ends the file
+_lost: dict[_Save, str] = {}
+_posted: set[_Save] = set()  # a fork inherits files, but not their entries
+_spare_entries: list[Entry] = []
+
+for _state in _open, _lost, _posted, _spare_entries:
+    os.register_at_fork(after_in_child=_state.clear)
+
+
+class AtomicFile(_BinaryFile):
+    """Decides whether a file is stored or discarded. A subclass does the storing."""
+
+    _is_abandoned = False  # whether a finalizer closes the file, instead of the program
+
+    def __init__(self, pool: Pool, key: bytes, append: bool) -> None:
+        self.name = decode_key(key)
+        self._save = _Save(_full_name(pool, key), self.name)
+        self.mode = "ab" if append else "wb"
+        # A file that is opened and closed within one handler or finalizer is an emergency save.
+        self._earlier_exceptions = _exceptions_in_progress()
+        self._earlier_finalizer = _running_finalizer()
+        self._save.begin(self)
+
+    def close(self) -> None:
+        """Commit the value. The errors are the same as for `Client.put`."""
+        error = sys.exc_info()[1]
+        if self.mode == "ab" or any(error is earlier for earlier in self._earlier_exceptions):
+            error = None
+        if self.closed:
+            if self._save in _lost and error and _is_report(error) and is_leaving_with_block(error):
+                self._save.settle()
+        elif self._is_closed_by_finalizer():
+            self._end_unclosed()
+        elif error and is_leaving_with_block(error):
+            if _is_report(error):
+                log.warning("discarding %r: it was closed during %s", self.name, _kind(error))
+            self._end_block(error)
+        elif error is None or isinstance(error, StopIteration | StopAsyncIteration):
+            self._store()
+        else:
+            self._discard(
+                f"it was closed during {_kind(error)}",
+                "close it after the except or finally block to store it, or call abort",
+            )
+            if self._save in _lost and not self._save.entry and processes.is_worker():
+                _raise([self._save])  # only the failure of its task can reach the program
+
+    def abort(self) -> None:
+        """Close the file and discard its contents, unless they are already committed."""
+        self._drop()
+        self._save.settle()
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if error is None:
+            self.close()
+        else:
+            self._end_block(error)
+
+    def __del__(self) -> None:
+        # Do not close the file as the base class would, since that commits incomplete data.
+        if "_save" in vars(self):  # or else the constructor has failed
+            self._end_unclosed()
+            self._discard(*_UNCOMMITTED)
+
+    def _dealloc_warn(self, source: object) -> None:
+        """Note that a wrapper closes the file only because the wrapper is being finalized.
+
+        The wrappers of module `io` call this so that a local file can raise `ResourceWarning`.
+        """
+        self._is_abandoned = True
+
+    def _store(self) -> None:
+        """Store the file and close it. Call `_stored` once it is stored, or else `_failed`."""
+        raise NotImplementedError
+
+    def _drop(self) -> None:
+        """Close the file without storing it."""
+        self._earlier_exceptions = []
+        self._earlier_finalizer = None
+        io.BufferedIOBase.close(self)
+
+    def _can_store_unclosed(self) -> bool:
+        """Report whether the file may be stored although the program has not closed it."""
+        return False
+
+    def _stored(self) -> None:
+        self._save.settle()
+        if self.mode != "ab":
+            _settle({self._save.name})
+
+    def _failed(self, error: BaseException) -> None:
+        """Note that a call raises `error`, after which the file cannot be stored."""
+        if self._save not in _open:
+            return
+        if self._is_abandoned:  # Python ignores the exceptions of finalizers
+            self._save.lose(f"failed to store {self.name!r}, which was never closed: {error}")
+        elif _is_report(error):
+            self._save.settle()
+        else:
+            self._save.lose(self._save.describe_loss(*_describe_interruption(error)))
+
+    def _is_closed_by_finalizer(self) -> bool:
+        if self._is_abandoned:
+            return True
+        return self.mode != "ab" and _running_finalizer() not in (None, self._earlier_finalizer)
+
+    def _end_block(self, error: BaseException) -> None:
+        if _is_report(error):
+            self.abort()
+        else:
+            self._discard(*_describe_interruption(error))
+
+    def _end_unclosed(self) -> None:
+        self._is_abandoned = True
+        if self.closed:
+            return
+        if self._is_left_to_finalizer():
+            try:
+                self._store()
+            except Exception as error:
+                if self._save not in _lost:  # the file is stored, but its upload has failed
+                    self._save.lose(f"failed to upload {self.name!r}: {error}")
+        else:
+            self._discard_unclosed()
+
+    def _is_left_to_finalizer(self) -> bool:
+        return self._save in _open and not self._save.is_superseded and self._can_store_unclosed()
+
+    def _discard_unclosed(self) -> None:
+        if self._save.is_superseded:  # as when a notebook's corrected cell has stored the file
+            self._save.settle()
+        self._save.is_unclosed = True
+        self._discard(*(_UNCOMMITTED if self.closed else _UNCLOSED))
+
+    def _discard(self, cause: str, remedy: str) -> None:
+        """Close the file, and record its loss unless it is stored or the program has been told."""
+        self._drop()
+        if self._save in _open:
+            self._save.lose(self._save.describe_loss(cause, remedy))
+
+
+def note_stored(pool: Pool, keys: Iterable[bytes]) -> None:
+    """Settle the losses of keys that have just been given new values."""
+    _settle({_full_name(pool, key) for key in keys})
+
+
+def note_discarded(pool: Pool, key: bytes, error: BaseException) -> None:
+    """Apply the rule to another library's file, whose `with` block `error` has ended."""
+    save = _Save(_full_name(pool, key), decode_key(key))
+    if _is_report(error):
+        log.warning("discarding %r: its with block raised an exception", save.key)
+    else:
+        save.lose(save.describe_loss(*_describe_interruption(error)))
+
+
+def raise_losses(pool: Pool, prefix: bytes) -> None:
+    """Raise `InvalidError` once for the losses under a prefix."""
+    start = _full_name(pool, prefix)
+    _raise([save for save in _take_stock() if save.name.startswith(start)])
+
+
+def raise_unclosed(pool: Pool, key: bytes) -> None:
+    """Raise `InvalidError` once for the files that were never closed, before `key` is written.
+
+    A job that never closes its checkpoints thus stops at the second one, and not after its last.
+    The error does not prevent an emergency save, or another attempt at the same key.
+    """
+    if _lost and sys.exc_info()[1] is None:
+        name = _full_name(pool, key)
+        _raise([s for s in _take_stock() if s.is_unclosed and s.name != name])
+
+
+def _full_name(pool: Pool, key: bytes) -> str:
+    """Return a name of a key that is the same for all clients, whichever URL they have opened."""
+    return (pool.url or f"{pool.cluster}/{pool.namespace}/") + decode_key(key)
+
+
+def _settle(names: set[str]) -> None:
+    for save in list(_open):
+        save.is_superseded = save.is_superseded or save.name in names
+    for save in list(_lost):
+        if save.name in names:
+            save.settle()
+    with contextlib.suppress(OSError):  # the write has succeeded, even if descriptors have run out
+        for entry, fields in _ledger.read().items():
+            if fields["name"] in names:
+                _ledger.settle(entry)
+
+
+def _take_stock(*, has_ended: bool = False) -> list[_Save]:
+    """Return the losses that no process has settled. The main process includes its children's."""
+    entries = _ledger.read()
+    for save in list(_lost):
+        if save.entry and _ledger.is_reachable and entries.pop(save.entry, None) is None:
+            save.settle()
+    if _ledger.is_owner:
+        for entry, fields in entries.items():
+            if has_ended or not fields["is_open"]:
+                _Save.adopt(entry, fields)
+    return list(_lost)
+
+
+def _raise(saves: list[_Save]) -> None:
+    messages = [_lost.get(save) for save in saves]
+    for save in saves:
+        save.settle()
+    if any(messages):
+        raise InvalidError("\n".join(filter(None, messages)))
+
+
+def _raise_at_exit() -> None:
+    saves = _take_stock(has_ended=True)
+    if not _ledger.is_owner:
+        _posted.clear()  # the entries stay, because the parent may ignore this exit status
+    _raise(saves)
+
+
+def _end_open_files() -> None:
+    """Discard the files that are open at exit, unless their finalizers can store them.
+
+    Only a finalizer can do that, because a wrapper may still buffer some of the file's data. But a
+    finalizer never runs if, for example, a daemonic thread refers to the file.
+    """
+    if skips_finalizers() and has_crashed():
+        return
+    for save in list(_open):
+        file = save.file and save.file()
+        if file is not None and (skips_finalizers() or not file._is_left_to_finalizer()):
+            file._discard_unclosed()
+    fail_if_any_remain(_open)
+
+
+on_exit(_end_open_files)
+on_normal_exit(_raise_at_exit)
+
+
+def _is_report(error: BaseException) -> bool:
+    """Report whether an exception tells of a failure. `SystemExit` and `GeneratorExit` do not."""
+    return isinstance(error, Exception | KeyboardInterrupt)
+
+
+def _kind(error: BaseException) -> str:
+    return type(error).__name__
+
+
+def _describe_interruption(error: BaseException) -> tuple[str, str]:
+    return f"it was closed during {_kind(error)}", "close it first to store it, or call abort"
+
+
+def _exceptions_in_progress() -> list[BaseException]:
+    """Return the exception that this thread is handling, and those that it has interrupted."""
+    errors: list[BaseException] = []
+    error = sys.exc_info()[1]
+    while error is not None and not any(error is each for each in errors):
+        errors.append(error)
+        error = error.__context__
+    return errors
+
+
+def is_leaving_with_block(error: BaseException) -> bool:
+    """Report whether a `with` statement is handling an exception, and not `except` or `finally`.
+
+    `fsspec.open` and `contextlib.closing` close a file without telling it how their block ended.
+    """
+    if not error.__traceback__:
+        return False
+    frame = error.__traceback__.tb_frame
+    return frame.f_code.co_code[frame.f_lasti] == opcode.opmap["WITH_EXCEPT_START"]
+
+
+def callers() -> Iterator[FrameType]:
+    """Yield the frames of this thread, beginning with the innermost."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame:
+        yield frame
+        frame = frame.f_back
+
+
+def _running_finalizer() -> FrameType | None:
+    """Return the frame of the innermost finalizer that this thread is running."""
+    for frame in callers():
+        code = frame.f_code
+        if code.co_name == "__del__":
+            return frame
+        # The collector passes a reference to the callback, whereas the program passes nothing.
+        if code is _FINALIZE_CODE and frame.f_locals["_"] is not None:
+            return frame
+        # The base classes of module io set this attribute before their finalizer calls `close`.
+        if code.co_name == "close" and code.co_filename != __file__:
+            file = frame.f_locals.get("self")
+            if isinstance(file, io.IOBase) and getattr(file, "_finalizing", False):
+                return frame
+    return None
