@@ -146,9 +146,10 @@ class Reader(io.BufferedReader):
 
     The cluster keeps a value that it stores itself until the file is closed, even if the key is
     overwritten or deleted. It may drop the old value earlier if the client cannot reach the key's
-    shard for half a minute, or if a read-only token has too many replaced values open. Once an
-    object of a bucket has been replaced or deleted there, only its cached parts remain available.
-    In a namespace that evicts, reads may raise `ChangedError` at any time.
+    shard for half a minute, or for a few seconds while the nodes' drives are nearly full, or if a
+    read-only token has too many replaced values open. Once an object of a bucket has been replaced
+    or deleted there, only its cached parts remain available. In a namespace that evicts, reads may
+    raise `ChangedError` at any time.
 
     After a fork, the child opens the key again, so its reads raise `ChangedError` if the key has
     changed. The same happens if the agent, which is the helper process that performs the reads,
