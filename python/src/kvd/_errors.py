@@ -161,10 +161,6 @@ class BadSampleError(Error):
     An error from kvd, a system call, a GPU, boto3 or `requests` does not make a sample bad, even
     inside a transform. For example, a deleted or overwritten object is not a bad sample. PyAV's
     `PermissionError` for a truncated video does count as a bad sample.
-
-    In a process that uses a GPU, a plain `RuntimeError` does not make a sample bad either. If your
-    decoder raises that error for damaged data, give the loader `num_workers`. Alternatively, catch
-    the error, and raise a `ValueError` after the `except` block has ended.
     """
 
 

@@ -270,12 +270,35 @@ def test_a_gpu_that_cannot_start_is_not_skipped(monkeypatch):
         list(DataLoader(dataset, max_bad_samples=9))
 
 
-def test_a_gpu_that_has_failed_is_not_skipped(monkeypatch):
+@pytest.mark.parametrize(
+    "message",
+    [
+        "CUDA error: an illegal memory access was encountered",  # before PyTorch 2.8
+        "CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling `cublasSgemm( handle, ...)`",
+        "CUDA driver error: out of memory",
+        "cuDNN error: CUDNN_STATUS_INTERNAL_ERROR",
+        "cuFFT error: CUFFT_INTERNAL_ERROR",
+        "cusolver error: CUSOLVER_STATUS_INTERNAL_ERROR, when calling `cusolverDnCreate(handle)`",
+        "GET was unable to find an engine to execute this computation",
+        "HIP error: invalid device function",
+    ],
+)
+def test_a_gpu_that_has_failed_is_not_skipped(message):
     def fail():
-        raise RuntimeError("as PyTorch 2.6 and cuDNN raise it")
+        raise RuntimeError(message)
 
     dataset = GroupedDataset(range(2), [[0], [1]], lambda group: group[0] or fail())
-    assert flatten(DataLoader(dataset, max_bad_samples=9)) == [1, 1]
-    monkeypatch.setattr("torch.cuda.is_initialized", lambda: True)
     with pytest.raises(RuntimeError):
         list(DataLoader(dataset, max_bad_samples=9))
+
+
+def test_a_healthy_gpu_does_not_change_which_errors_repeat(monkeypatch):
+    monkeypatch.setattr("torch.cuda.is_initialized", lambda: True)
+    batches = iter(DataLoader([torch.zeros(size) for size in (1, 2, 3, 3)], 2))
+    with pytest.raises(RuntimeError, match="equal size"):
+        next(batches)
+    assert next(batches).shape == (2, 3)
+
+    dataset = GroupedDataset(range(2), [[0], [1]], lambda group: torch.ones(2).view(1 + group[0]))
+    loader = DataLoader(dataset, max_bad_samples=1)
+    assert (len(list(loader)), loader.skipped) == (2, 1)

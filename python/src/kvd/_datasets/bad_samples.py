@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import re
 import traceback
 from collections.abc import Iterator
 
@@ -23,6 +24,13 @@ _DEVICE_ERRORS = (
     torch.OutOfMemoryError,
     torch.cuda.CudaError,
     getattr(torch, "AcceleratorError", torch.cuda.CudaError),  # since PyTorch 2.8
+)
+# A GPU's libraries fail with a plain RuntimeError, as decoders and torch.stack do, so only the text
+# tells them apart. A device's name, as in "found two devices, cuda:0 and cpu", is no such failure.
+_DEVICE_FAILURE = re.compile(
+    r"\b(CUDA|HIP|NCCL|cuDNN|cuFFT|MIOpen)( driver| runtime| Frontend)? (error|out of memory)"
+    r"|\b(CUBLAS|CUDNN|CUSOLVER|CUSPARSE|HIPBLAS)_STATUS_"
+    r"|valid cuDNN algorithm|unable to find an engine to execute"  # cuDNN lacks memory
 )
 # The modules that define the base classes of the errors of other clients of a bucket.
 _CLIENT_MODULES = {
@@ -76,9 +84,7 @@ def _is_device_error(error: BaseException) -> bool:
     frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
     if any(frame.f_globals is vars(torch.cuda) for frame in frames):
         return True  # as when CUDA cannot start in a forked worker
-    # Only its text would tell a failure of cuDNN or cuFFT from that of a decoder.
-    uses_gpu: bool = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    return uses_gpu and type(error) is RuntimeError
+    return type(error) is RuntimeError and bool(_DEVICE_FAILURE.search(str(error)))
 
 
 def _causes(error: Exception) -> Iterator[BaseException]:
