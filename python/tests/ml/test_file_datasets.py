@@ -35,6 +35,9 @@ from test_local_loader import move_to_host, real_owners
 
 SMALL_CACHE = "--nodes=1", "--node-arg=--arena-size=128MiB", "--node-arg=--disk-cache=256MiB"
 
+# Checking the type would read the first file, and so cache it.
+UNREAD_BYTES = {"dtype": "uint8", "trust_dtype": True}
+
 
 @pytest.fixture
 def files(origin, key):
@@ -342,6 +345,12 @@ def test_the_vocabulary_must_fit_the_type(files, write, dtype, largest):
         (0, 4, "uint32", "uint16", 0),
         (-50_000, 50_000, "int32", "int16", 0),  # as in the guide's recipe for packing
         (0, 50_257, "int64", "int32", 0),
+        (0, 50_257, "uint32", "uint16", 0),
+        (0, 50_257, "int64", "int16", 0),
+        (0, 50_257, "uint64", "uint8", 0),
+        (0, 50_257, "uint32", "uint8", 0),
+        (0, 50_257, "uint16", "uint8", 0),
+        (0, 256, "uint16", "uint8", 0),
     ],
 )
 def test_halves_of_tokens_are_refused(files, write, low, high, stored, half, header):
@@ -355,6 +364,23 @@ def test_halves_of_tokens_are_refused(files, write, low, high, stored, half, hea
     assert TokenDataset(files, "b", dtype=stored, **options)[0].tolist() == tokens[:8].tolist()
 
 
+def test_halves_of_tokens_are_refused_although_they_are_in_the_vocabulary(files, write):
+    write({"a.bin": np.arange(1000, 2000, dtype="<u4").tobytes()})
+    options = {"length": 4, "dtype": "uint16", "vocab_size": 50_257}
+    with pytest.raises(kvd.FormatError, match=r'dtype="uint32".*trust_dtype=True'):
+        TokenDataset(files, **options)
+    assert TokenDataset(files, trust_dtype=True, **options)[0].tolist() == [1000, 0, 1001, 0]
+
+
+def test_bytes_are_not_taken_for_halves(files, write):
+    rng = np.random.default_rng(SEED)
+    write({f"{n}.bin": rng.integers(n, size=5000, dtype="u1").tobytes() for n in range(1, 257, 5)})
+    # Each Cyrillic letter has two bytes, the first of which is one of only two values.
+    letters = "".join(map(chr, rng.integers(0x410, 0x450, 2500)))
+    write({"text.bin": letters.encode()})
+    assert len(read_all(TokenDataset(files, length=5000, dtype="uint8"))) == 53
+
+
 def test_tokens_that_only_resemble_halves_are_read(files, write):
     rng = np.random.default_rng(SEED)
     alternating = np.column_stack([np.arange(100, 200), np.ones(100)]).astype("<u2").ravel()
@@ -366,7 +392,7 @@ def test_tokens_that_only_resemble_halves_are_read(files, write):
     write({"trove/a.ds": alternating.tobytes(), "trove/a.ds.metadata": b"gpt2|2\r\n200"})
     assert len(read_all(TokenDataset(files, "small/", length=500, dtype="uint16"))) == 39
     for prefix, options in [
-        ("plain/", {"vocab_size": 200}),
+        ("plain/", {"trust_dtype": True}),
         ("numpy/", {}),
         ("llm/", {"header": 1024}),
         ("trove/", {}),
@@ -478,7 +504,7 @@ def test_files_with_one_name_size_and_mtime_have_their_own_indexes(
 def test_a_replaced_file_is_never_read(files, indexed, write):
     url = indexed({"a.jsonl": b"1\n2\n"})
     write({"b.bin": bytes(8)})
-    dataset = TokenDataset(files, length=2, dtype="uint8", pattern="*.bin")
+    dataset = TokenDataset(files, length=2, pattern="*.bin", **UNREAD_BYTES)
     write({"b.bin": b"12345678"})
     with pytest.raises(kvd.ChangedError, match=r"b\.bin"):
         dataset[0]
@@ -568,7 +594,7 @@ def test_workers_that_are_not_forked(files, indexed):
 def test_waits_for_the_origin(s3, key, write, caplog):
     write({"a.bin": bytes(range(100))})
     with kvd.Client("s3", timeout=0.3) as client:
-        dataset = TokenDataset(client, f"{key}/", first_token, length=10, dtype="uint8")
+        dataset = TokenDataset(client, f"{key}/", first_token, length=10, **UNREAD_BYTES)
         s3.set_faults(Failure="unavailable")
         waiting = threading.Thread(target=recover_after_warning, args=(s3, caplog))
         waiting.start()

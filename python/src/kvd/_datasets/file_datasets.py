@@ -315,8 +315,9 @@ class TokenDataset(_FileDataset[T]):
         header: The number of bytes before the tokens in each file. By default, .npy files have
             NumPy's header, and other files have no header.
         vocab_size: The number of distinct tokens. Reading a token outside `range(vocab_size)` is an
-            error, which usually reveals a wrong `dtype` or `header`. Without `vocab_size`, a file
-            that does not record its type is refused if it looks like the halves of wider tokens.
+            error, which usually reveals a wrong `header`, or a `dtype` that is too wide.
+        trust_dtype: Read a file that does not record its type even if its first tokens look like
+            the parts of wider ones, as 1000, 0, 1001, 0 do. By default, such a file is refused.
         pattern: As for `TarDataset`.
         revision, timeout, skip_invalid, mix_splits: As for `Dataset`.
 
@@ -345,6 +346,7 @@ class TokenDataset(_FileDataset[T]):
         dtype: DTypeLike | None = None,
         header: int | None = None,
         vocab_size: int | None = None,
+        trust_dtype: bool = False,
         pattern: str | Sequence[str] | None = None,
         revision: str | os.PathLike[str] | None = None,
         timeout: Duration | None = None,
@@ -356,6 +358,7 @@ class TokenDataset(_FileDataset[T]):
         self._dtype = dtype
         self._header = header
         self._vocab_size = vocab_size
+        self._trust_dtype = trust_dtype
         self._pattern = pattern
         require_positive(length=self._length, stride=self._stride)
         if vocab_size is not None:
@@ -382,6 +385,7 @@ class TokenDataset(_FileDataset[T]):
             self._dtype,
             self._header,
             self._vocab_size,
+            self._trust_dtype,
         )
 
     def _read(self, indices: Sequence[int]) -> list[Sample]:

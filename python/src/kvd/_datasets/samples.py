@@ -428,6 +428,7 @@ class TokenSamples(FileSamples):
         dtype: DTypeLike | None,
         header: int | None,
         vocab_size: int | None,
+        trust_dtype: bool,
     ) -> None:
         files = _find_files(source, _tokens.SUFFIXES, pattern, mix_splits)
         for file in files:
@@ -440,7 +441,7 @@ class TokenSamples(FileSamples):
         self.dtype = headers[files[0].key].dtype if dtype is None else np.dtype(dtype)
         if self.dtype.kind not in "iu":
             raise InvalidError(f"tokens must be integers, but {files[0].key!r} has {self.dtype}")
-        self._may_be_halves = vocab_size is None and self.dtype.itemsize in (2, 4)
+        self._may_be_too_narrow = not trust_dtype and self.dtype.itemsize < 8
         if vocab_size is not None:
             _tokens.check_capacity(self.dtype, vocab_size)
 
@@ -468,7 +469,7 @@ class TokenSamples(FileSamples):
 
         short = [file.key for file, count in zip(files, counts, strict=True) if not count]
         self.check_files(map(encode_key, short))  # no read would check them
-        if self._may_be_halves:  # one file shows a wrong type before the job starts
+        if self._may_be_too_narrow:  # one file shows a wrong type before the job starts
             self.check_files([encode_key(files[0].key)])
         if len(short) == len(files):
             raise InvalidError(f"no file has {length} tokens, not even {files[0].key!r}")
@@ -493,7 +494,7 @@ class TokenSamples(FileSamples):
     def _check_file(self, key: str, size: int, start: bytes) -> None:
         _tokens.check_header(key, size, start, self._header, self.dtype)
         has_recorded_type = _tokens.check_metadata(self.client, key, self.dtype)
-        if has_recorded_type or not self._may_be_halves or _tokens.has_llm_c_header(start):
+        if has_recorded_type or not self._may_be_too_narrow or _tokens.has_llm_c_header(start):
             return
         if self._header:
             length = min(size - self._header, MAGIC_SIZE)

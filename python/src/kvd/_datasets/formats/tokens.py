@@ -53,6 +53,8 @@ _MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2", 9: 
 _DATATROVE_METADATA = re.compile(rb".*\|([24])\r?\n")
 # The upper half of a token is closer to zero than this, in any vocabulary of up to a million.
 _MAX_UPPER_HALF = 16
+_MAX_BYTES_OF_TEXT = 160  # how many distinct values the bytes of a page of UTF-8 take
+_MAX_STANDARD_ERRORS = 8  # chance exceeds this in one of 10**15 files
 
 
 def check_header(key: str, size: int, start: bytes, header: int, dtype: np.dtype[Any]) -> None:
@@ -102,21 +104,35 @@ def check_capacity(dtype: np.dtype[Any], vocab_size: int) -> None:
 
 
 def check_whole_tokens(key: str, start: bytes, dtype: np.dtype[Any]) -> None:
-    """Raise `FormatError` if a file's first tokens look like the halves of wider ones.
+    """Raise `FormatError` if a file's first tokens look like the parts of wider ones."""
+    for half in 4, 2, 1:  # the widest first, so that the error names the right type
+        if half >= dtype.itemsize and _has_halves(start, half):
+            wider = np.dtype(f"{dtype.kind}{2 * half}")
+            raise FormatError(
+                f"{key!r} seems to have wider tokens than {dtype}, since the numbers at its start "
+                f'alternate in size; pass its dtype, such as dtype="{wider}", or, if {dtype} is '
+                "right, pass trust_dtype=True"
+            )
+
+
+def _has_halves(data: bytes, size: int) -> bool:
+    """Report whether the numbers of `size` bytes in `data` look like the halves of tokens.
 
     For example, the uint32 tokens 9906, 70000 and 13 read as 9906, 0, 4464, 1, 13 and 0 in uint16.
     A small vocabulary has small numbers too, but is as varied at odd positions as at even ones.
     """
     # The upper half of a negative token is small only as a signed number.
-    values = np.frombuffer(start, f"<i{dtype.itemsize}", len(start) // dtype.itemsize)
+    values = np.frombuffer(data, f"<i{size}", len(data) // size)
     lower, upper = set(values[::2].tolist()), set(values[1::2].tolist())
     if upper and max(map(abs, upper)) <= _MAX_UPPER_HALF and len(lower) > 2 * len(upper):
-        wider = np.dtype(f"{dtype.kind}{2 * dtype.itemsize}")
-        raise FormatError(
-            f"{key!r} seems to have wider tokens than {dtype}, since every second number at its "
-            f'start is small; pass its dtype, such as dtype="{wider}", or, if {dtype} is right, '
-            "pass vocab_size"
-        )
+        return True
+    # The upper byte of a uint16 token need not be small, but it has another mean than the lower
+    # byte, which takes all values evenly. The bytes of a text may alternate too, but take fewer.
+    if size == 1 and len(lower) > _MAX_BYTES_OF_TEXT:
+        even, odd = (values[first::2].view(np.uint8) for first in (0, 1))
+        standard_error = math.sqrt((even.var() + odd.var()) / len(odd))
+        return bool(abs(even.mean() - odd.mean()) > _MAX_STANDARD_ERRORS * standard_error)
+    return False
 
 
 def has_llm_c_header(start: bytes) -> bool:
