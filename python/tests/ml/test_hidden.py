@@ -26,6 +26,16 @@ LITTER = (
     "a/.ipynb_checkpoints/0-checkpoint{}",
     "a/Thumbs.db",
     "b/desktop.ini",
+    "a_$folder$",
+    "a/sub_$folder$",
+    "a/1{}._COPYING_",
+    "a/1{}_.gstmp",
+    "a/0{}:Zone.Identifier",
+    "a/@eaDir/0/thumbnail{}",
+    "#recycle/a/0{}",
+    "$RECYCLE.BIN/0{}",
+    "lost+found/0{}",
+    "~snapshot/hourly/a/0{}",
 )
 
 

@@ -1,13 +1,30 @@
 """The one rule for the files that are never samples or weights, whatever their suffix.
 
-They are the files that an operating system, an editor or a tool puts beside the user's data, such
-as .DS_Store, .git/HEAD, _SUCCESS or a repository's README.md.
+They are the files that an operating system, a storage system, an editor or a tool puts beside the
+user's data, such as .DS_Store, .git/HEAD, _SUCCESS or a repository's README.md.
 """
 
 import re
 
-# The zip archives of macOS keep the attributes of their files under __MACOSX/.
-_HIDDEN_PATH = re.compile(r"/(\.|__MACOSX/)")
+LINK_SUFFIX = ".rclonelink"
+"""Ends the key of a symbolic link that a mount has stored. The value is only the target's path."""
+
+_HIDDEN_DIRECTORIES = (
+    "__MACOSX",  # where the zip archives of macOS keep the attributes of their files
+    "lost+found",  # ext4 and XFS
+    *("$RECYCLE.BIN", "System Volume Information"),  # Windows
+    *("@eaDir", "#recycle", "#snapshot"),  # Synology
+    *("@Recycle", "@Recently-Snapshot"),  # QNAP
+    "~snapshot",  # NetApp
+    "_$azuretmpfolder$",  # Hadoop on Azure
+)
+_HIDDEN_PATH = re.compile(rf"/(\.|({'|'.join(map(re.escape, _HIDDEN_DIRECTORIES))})/)")
+_HIDDEN_SUFFIXES = (
+    "_$folder$",  # how EMR and Hadoop mark a directory
+    *("._COPYING_", "_.gstmp"),  # unfinished copies of Hadoop and gsutil
+    ":Zone.Identifier",  # where Windows has downloaded a file from, as Linux shows it
+    LINK_SUFFIX,  # a dataset also refuses these, since it would lack their targets
+)
 _HIDDEN_NAME = re.compile(
     r"Thumbs\.db|[Dd]esktop\.ini"  # Windows hides these with an attribute, which a bucket lacks
     r"|_SUCCESS|_(common_)?metadata|_(started|committed)_[0-9]+"  # Spark
@@ -22,7 +39,7 @@ def is_hidden(key: str, prefix: str) -> bool:
     prefix "", but not under ".cache/". The files that describe a repository are hidden only
     directly under the prefix, because scene-1/config.json may well be a sample.
     """
-    if _HIDDEN_PATH.search(f"/{key}", len(prefix)):
+    if key.endswith(_HIDDEN_SUFFIXES) or _HIDDEN_PATH.search(f"/{key}", len(prefix)):
         return True
     start = key.rfind("/") + 1
     is_at_top = start <= len(prefix) or key[:start] == f"{prefix}/"

@@ -30,6 +30,7 @@ from .base import (
     placement,
     unidentified_source,
 )
+from .links import check_no_links
 from .selection.selection import check_directories
 from .sources import KeyList, Listing, Part, Sample, Source, without_hidden
 
@@ -110,7 +111,8 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             See `Client.get_views`. If the returned sample still contains views, they are copied to
             `bytes`.
         skip_invalid: Start even if the origin has names under the prefix that kvd cannot serve,
-            such as broken links. The dataset then omits those names, and logs a warning.
+            such as broken links, or has symbolic links that a mount has stored. The dataset then
+            omits those names, and logs a warning.
         mix_splits: Read all selected files, even if their names suggest several splits. For
             example, a corpus may have books-0.jsonl beside code-train-0.jsonl.
 
@@ -119,10 +121,11 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         UnknownRevisionError: The revision does not exist.
         NotListedError: The revision does not list the whole prefix.
         InvalidError: The prefix has names that kvd cannot serve, or `keys` were listed with other
-            versions than the revision has. Or the prefix lacks a slash that it needs, as "train"
-            does if both train/ and train_heldout/ exist. Or the prefix contains several splits such
-            as train/ and test/, a README.md with several configurations, a Delta Lake, Iceberg or
-            Hudi table, or the _temporary/ directory of an unfinished Spark job.
+            versions than the revision has. Or one of the files is a symbolic link that a mount has
+            stored, as NAME.rclonelink. Or the prefix lacks a slash that it needs, as "train" does
+            if both train/ and train_heldout/ exist. Or the prefix contains several splits such as
+            train/ and test/, a README.md with several configurations, a Delta Lake, Iceberg or Hudi
+            table, or the _temporary/ directory of an unfinished Spark job.
     """
 
     __module__ = "kvd.torch"
@@ -162,6 +165,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             source = self._outages.run(self._open_prefix, client, chosen)
         else:
             source = self._outages.run(chosen.fixed, client)
+        self._outages.run(check_no_links, source, self._listed_prefix, skip_invalid)
         if isinstance(source, Listing):
             _check_complete(source, skip_invalid)
             self._outages.run(_check_unambiguous, source)
