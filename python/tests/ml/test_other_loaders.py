@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import time
 import urllib.request
 import uuid
@@ -36,6 +37,7 @@ from ranks import run_ranks
 FILES = [range(0, 16), range(16, 32)]  # the samples in each file of a dataset
 SAMPLES = [sample for file in FILES for sample in file]
 STEPS_PER_EPOCH = len(SAMPLES) // 8
+JAX_PYTHON = Path(sys.prefix, "jax/bin/python")
 
 
 class Guide:
@@ -289,7 +291,7 @@ def test_energon(guide):
         assert epoch == read(guide.without_kvd)
 
 
-def test_grain(guide):
+def write_records(guide):
     (guide.data / "records").mkdir()
     for number, samples in enumerate(FILES):
         path = guide.data / f"records/{number}.array_record"
@@ -298,6 +300,10 @@ def test_grain(guide):
             writer.write(str(sample).encode())
         writer.close()
 
+
+def test_grain(guide):
+    write_records(guide)
+
     def read(run=guide.python):
         batches = run("grain", decode=int)["batches"]
         return [sample for batch in batches for sample in batch.tolist()]
@@ -305,6 +311,42 @@ def test_grain(guide):
     for epoch in guide.twice(read, guide.mounted):
         assert_shuffled(epoch)
         assert epoch == read(guide.without_kvd)
+
+
+# What the guide leaves to the reader. The state has all samples so far, in their order.
+JAX_MODEL = """
+import jax.numpy as jnp
+
+decode, state, steps = int, {"samples": jnp.full(32, -1)}, 0
+
+def train_step(state, batch):
+    global steps
+    steps += 1
+    return {"samples": jnp.concatenate([state["samples"][len(batch) :], batch])}
+"""
+
+
+@pytest.mark.skipif(not JAX_PYTHON.exists(), reason="needs JAX, which make test-python installs")
+def test_orbax_resumes_from_the_last_complete_checkpoint(guide):
+    def train():
+        report = "import json; print(json.dumps([steps, state['samples'].tolist()]))"
+        script = "\n".join([JAX_MODEL, guide.block("grain"), guide.block("orbax"), report])
+        with guide.mounted():
+            output = subprocess.check_output([JAX_PYTHON, "-c", script])
+            subprocess.run(["kvd", "unmount", "run"], check=True)
+        return json.loads(output)
+
+    write_records(guide)
+    steps, samples = train()
+    assert steps == STEPS_PER_EPOCH
+    assert_shuffled(samples)
+
+    # A crash has left the last checkpoint without its marker and its arrays.
+    with kvd.Client(f"{guide.runs_url}/run-42", writable=True) as run:
+        assert run.delete("4/commit_success.txt")
+        run.delete_many([file.key for file in run.list("4/state/")])
+    assert train() == [2, samples]
+    assert train() == [0, samples]
 
 
 class EpochRecorder(lightning.LightningModule):
