@@ -30,7 +30,7 @@ from .base import (
     placement,
     unidentified_source,
 )
-from .links import check_no_links
+from .links import check_no_links, checked_keys
 from .selection.selection import check_directories
 from .sources import KeyList, Listing, Part, Sample, Source, without_hidden
 
@@ -150,6 +150,7 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         client = Client(url, timeout=client_timeout) if isinstance(url, str) else url
         self._transform = transform
         self._views = views
+        self._skip_invalid = skip_invalid
         self._mix_splits = mix_splits
         self._parent_placement = 0, 1
         self._outages = OutagePolicy(client, timeout)
@@ -164,13 +165,13 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
         if isinstance(chosen, bytes):
             source = self._outages.run(self._open_prefix, client, chosen)
         else:
+            check_no_links(chosen, None, skip_invalid)
             source = self._outages.run(chosen.fixed, client)
-        self._outages.run(check_no_links, source, self._listed_prefix, skip_invalid)
         if isinstance(source, Listing):
             _check_complete(source, skip_invalid)
             self._outages.run(_check_unambiguous, source)
         if isinstance(chosen, bytes) and source:
-            self._outages.run(self._check_prefix, source.client, decode_key(chosen))
+            self._outages.run(self._check_prefix, source, decode_key(chosen))
         self._use(self._outages.run(self._select, source))
         if isinstance(keys, str | bytes) and not source:
             raise NotFoundError(f"no keys start with {keys!r} in {client.namespace!r}")
@@ -187,18 +188,24 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             return KeyList(client, (i for i in items if i.size or not i.key.endswith("/")))
         return Listing(client, prefix)
 
-    def _check_prefix(self, client: Client, prefix: str) -> None:
+    def _check_prefix(self, source: Source, prefix: str) -> None:
         """Raise `InvalidError` if the files under a prefix are not one split of a dataset."""
         remedy = "choose the files with a list of keys"
         check_directories(
-            client, prefix, lambda _: True, remedy, has_classes=False, mix_splits=self._mix_splits
+            source.client,
+            prefix,
+            lambda _: True,
+            remedy,
+            has_classes=False,
+            mix_splits=self._mix_splits,
         )
 
     def _select(self, source: Source) -> Source:
         """Return the keys of `source` that are samples, in the dataset's order."""
         if self._listed_prefix is None:
             return source
-        return without_hidden(source, self._listed_prefix)
+        keys = checked_keys(source, self._listed_prefix, self._skip_invalid)
+        return without_hidden(source, keys, self._listed_prefix)
 
     def _with_hidden(self, part: Part) -> Source:
         """Return the samples of `part` with the hidden files, as some saved states have them."""

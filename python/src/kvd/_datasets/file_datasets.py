@@ -22,6 +22,7 @@ from .dataset import Dataset, _read_ahead_batch
 from .formats import tar
 from .formats.formats import JSON_LINES, PARQUET, TAR, Format, parse_json
 from .formats.tokens import check_vocabulary
+from .links import check_no_links
 from .samples import FileSamples, IndexedSamples, Selection, TokenSamples, open_indexes
 from .sources import Sample, Source
 from .windows import FetchMonitor
@@ -48,8 +49,9 @@ class _FileDataset(Dataset[T], abc.ABC):
     def _convert(self, where: Any, view: memoryview) -> T:
         """Decode a sample, and pass it to `_apply_transform`."""
 
-    def _check_prefix(self, client: Client, prefix: str) -> None:
-        """Do nothing, because selecting the files checks all their names."""
+    def _check_prefix(self, source: Source, prefix: str) -> None:
+        """Refuse only links, because selecting the files checks all their names."""
+        check_no_links(source, prefix, self._skip_invalid)
 
     def _use(self, source: Source) -> None:
         super()._use(source)

@@ -15,6 +15,7 @@ from .._types import Duration
 from .classes import check_numbers
 from .dataset import Dataset
 from .images import Images
+from .links import checked_keys
 from .selection.selection import check_directories
 from .sources import Part, Source
 
@@ -134,19 +135,25 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
     def _has_extension(self, key: str) -> bool:
         return key.lower().endswith(self.extensions)
 
-    def _check_prefix(self, client: Client, prefix: str) -> None:
+    def _check_prefix(self, source: Source, prefix: str) -> None:
         def is_image(key: str) -> bool:
             return "/" in key[len(prefix) :] and self._has_extension(key)
 
         if not self._is_valid_file:
             remedy = "choose the files with is_valid_file"
             check_directories(
-                client, prefix, is_image, remedy, has_classes=True, mix_splits=self._mix_splits
+                source.client,
+                prefix,
+                is_image,
+                remedy,
+                has_classes=True,
+                mix_splits=self._mix_splits,
             )
 
     def _find_images(self, source: Source, keep_hidden: bool) -> Images:
         is_valid_file = None if self._all_files else self._is_valid_file or self._has_extension
-        return Images(source, self._prefix, is_valid_file, keep_hidden=keep_hidden)
+        keys = checked_keys(source, self._prefix, self._skip_invalid)
+        return Images(source, keys, self._prefix, is_valid_file, keep_hidden=keep_hidden)
 
     def _with_hidden(self, part: Part) -> Source:
         return self._find_images(part.whole, keep_hidden=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from .._base.hidden import is_hidden
 from .._client import Client
@@ -14,7 +14,7 @@ Ranges = dict[str, list[range]]
 
 
 class Images(Part):
-    """The images under `prefix`, in a source whose keys are sorted.
+    """The images under `prefix`, in a source whose `keys` are sorted.
 
     If `is_valid_file` is None, every file in a class directory is an image, unless it is hidden.
     """
@@ -25,6 +25,7 @@ class Images(Part):
     def __init__(
         self,
         source: Source,
+        keys: Iterable[str],
         prefix: str,
         is_valid_file: Callable[[str], bool] | None,
         *,
@@ -39,9 +40,9 @@ class Images(Part):
             return is_valid_file is None or is_valid_file(key)
 
         if is_valid_file is None and isinstance(source, Listing):
-            by_directory = _scan_classes(source, prefix, is_image, classes)
+            by_directory = _scan_classes(source, keys, prefix, is_image, classes)
         else:
-            by_directory = _scan(source, prefix, is_image, lambda path: path.rpartition("/")[0])
+            by_directory = _scan(keys, prefix, is_image, lambda path: path.rpartition("/")[0])
 
         self.class_sizes = dict.fromkeys(classes, 0)
         ranges = []
@@ -65,10 +66,13 @@ def classes_among(directories: list[str]) -> list[str]:
 
 
 def _scan(
-    source: Source, prefix: str, is_image: Callable[[str], bool], directory_of: Callable[[str], str]
+    keys: Iterable[str],
+    prefix: str,
+    is_image: Callable[[str], bool],
+    directory_of: Callable[[str], str],
 ) -> Ranges:
     ranges: Ranges = defaultdict(list)
-    for position, key in enumerate(source.keys()):
+    for position, key in enumerate(keys):
         path = key[len(prefix) :]
         if "/" in path and is_image(key):
             add_position(ranges[directory_of(path)], position)
@@ -76,10 +80,14 @@ def _scan(
 
 
 def _scan_classes(
-    listing: Listing, prefix: str, is_image: Callable[[str], bool], classes: list[str]
+    listing: Listing,
+    keys: Iterable[str],
+    prefix: str,
+    is_image: Callable[[str], bool],
+    classes: list[str],
 ) -> Ranges:
     """Like `_scan`, but keep the images of each class in the order of their keys."""
-    ranges = _scan(listing, prefix, is_image, lambda path: path.partition("/")[0])
+    ranges = _scan(keys, prefix, is_image, lambda path: path.partition("/")[0])
     # The digests in saved states have an empty range for each empty class.
     empty = [name for name in classes if name not in ranges]
     starts = listing.positions(f"{prefix}{name}/" for name in empty)

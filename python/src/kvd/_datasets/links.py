@@ -6,6 +6,8 @@ dataset would lack the sample or, if the target is a directory, a whole class.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from .._base.hidden import LINK_SUFFIX, is_hidden
 from .._base.log import counted, log
 from .._errors import InvalidError
@@ -17,9 +19,20 @@ def check_no_links(source: Source, prefix: str | None, skip_invalid: bool) -> No
 
     `prefix` is None if the caller has chosen the keys, of which the dataset then omits none.
     """
-    links = [key for key in source.keys() if key.endswith(LINK_SUFFIX)]  # noqa: SIM118
-    if prefix is not None:
-        links = [key for key in links if not _has_hidden_name(key, prefix)]
+    for _ in checked_keys(source, prefix, skip_invalid):
+        pass
+
+
+def checked_keys(source: Source, prefix: str | None, skip_invalid: bool) -> Iterator[str]:
+    """Yield all keys of `source`, and then do what `check_no_links` does.
+
+    A dataset with a file for each sample may have too many keys to go through them twice.
+    """
+    links = []
+    for key in source.keys():  # noqa: SIM118
+        if key.endswith(LINK_SUFFIX) and (prefix is None or not _has_hidden_name(key, prefix)):
+            links.append(key)
+        yield key
     if not links:
         return
     found = f"{counted(len(links), 'symbolic link')} that a mount has stored, such as {links[0]!r}"

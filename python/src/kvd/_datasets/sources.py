@@ -303,11 +303,14 @@ def add_position(ranges: list[range], position: int) -> None:
     ranges.append(range(start, position + 1))
 
 
-def without_hidden(source: Source, prefix: str) -> Source:
-    """Return the keys that are not hidden. If that is all, the result keeps the source's digest."""
+def without_hidden(source: Source, keys: Iterable[str], prefix: str) -> Source:
+    """Return the part of `source` that is not hidden, given all its keys.
+
+    If nothing is hidden, the result keeps the source's digest.
+    """
     ranges = []
     start = 0
-    for position, key in enumerate(source.keys()):
+    for position, key in enumerate(keys):
         if is_hidden(key, prefix):
             if position > start:
                 ranges.append(range(start, position))
