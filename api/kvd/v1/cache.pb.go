@@ -101,7 +101,7 @@ const (
 	// Evict the chunks before any others when space is needed, unless they are read again.
 	FetchRequest_MODE_RELEASE FetchRequest_Mode = 11
 	// Drop all chunks of the objects whose stamps have changed. Each object is named by its first chunk,
-	// and has no result. Only for Maintain.
+	// and has no result. A request without objects says that the node has missed one. Only for Maintain.
 	FetchRequest_MODE_REVALIDATE FetchRequest_Mode = 12
 )
 

@@ -24,9 +24,10 @@ const (
 type ResolveRequest_Resolution int32
 
 const (
-	ResolveRequest_RESOLUTION_UNSPECIFIED ResolveRequest_Resolution = 0
-	ResolveRequest_RESOLUTION_OVERWRITE   ResolveRequest_Resolution = 1 // Replace what the origin has now.
-	ResolveRequest_RESOLUTION_DISCARD     ResolveRequest_Resolution = 2 // Keep what the origin has now, and drop the key's queued changes.
+	ResolveRequest_RESOLUTION_UNSPECIFIED            ResolveRequest_Resolution = 0
+	ResolveRequest_RESOLUTION_OVERWRITE              ResolveRequest_Resolution = 1 // Replace what the origin has now.
+	ResolveRequest_RESOLUTION_DISCARD                ResolveRequest_Resolution = 2 // Keep what the origin has now, and drop the key's queued changes.
+	ResolveRequest_RESOLUTION_DISCARD_UNLESS_AWAITED ResolveRequest_Resolution = 3 // Discard, but fail if changes of other keys wait for the key's.
 )
 
 // Enum value maps for ResolveRequest_Resolution.
@@ -35,11 +36,13 @@ var (
 		0: "RESOLUTION_UNSPECIFIED",
 		1: "RESOLUTION_OVERWRITE",
 		2: "RESOLUTION_DISCARD",
+		3: "RESOLUTION_DISCARD_UNLESS_AWAITED",
 	}
 	ResolveRequest_Resolution_value = map[string]int32{
-		"RESOLUTION_UNSPECIFIED": 0,
-		"RESOLUTION_OVERWRITE":   1,
-		"RESOLUTION_DISCARD":     2,
+		"RESOLUTION_UNSPECIFIED":            0,
+		"RESOLUTION_OVERWRITE":              1,
+		"RESOLUTION_DISCARD":                2,
+		"RESOLUTION_DISCARD_UNLESS_AWAITED": 3,
 	}
 )
 
@@ -67,7 +70,7 @@ func (x ResolveRequest_Resolution) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ResolveRequest_Resolution.Descriptor instead.
 func (ResolveRequest_Resolution) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8, 0}
 }
 
 // Condition says which objects in the origin the change may replace.
@@ -120,7 +123,7 @@ func (x Change_Condition) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Change_Condition.Descriptor instead.
 func (Change_Condition) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30, 0}
 }
 
 type WriteBackOp_Action int32
@@ -209,7 +212,7 @@ func (x WriteBackOp_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WriteBackOp_Action.Descriptor instead.
 func (WriteBackOp_Action) EnumDescriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{33, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{34, 0}
 }
 
 type BacklogRequest struct {
@@ -365,7 +368,9 @@ type Backlog struct {
 	// oldest. A long list is cut short, and a flush gets none.
 	Directories []*DirectoryBacklog `protobuf:"bytes,70,rep,name=directories,proto3" json:"directories,omitempty"`
 	// For the first request of a flush or for a revision, the other namespaces that may have changes under its prefix.
-	Overlaps      []uint32 `protobuf:"varint,90,rep,packed,name=overlaps,proto3" json:"overlaps,omitempty"`
+	Overlaps []uint32 `protobuf:"varint,90,rep,packed,name=overlaps,proto3" json:"overlaps,omitempty"`
+	// The directories whose writers have saved most recently, newest first. A flush gets none.
+	Saves         []*DirectorySave `protobuf:"bytes,100,rep,name=saves,proto3" json:"saves,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -554,6 +559,75 @@ func (x *Backlog) GetOverlaps() []uint32 {
 	return nil
 }
 
+func (x *Backlog) GetSaves() []*DirectorySave {
+	if x != nil {
+		return x.Saves
+	}
+	return nil
+}
+
+// DirectorySave says when the writers that have declared one directory last saved.
+type DirectorySave struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Url   string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	AgeMs int64                  `protobuf:"varint,2,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"` // Of their newest write other than a log.
+	// How long ago the origin last had all of their changes. It is unset if the origin has them now.
+	BehindMs      *int64 `protobuf:"varint,3,opt,name=behind_ms,json=behindMs,proto3,oneof" json:"behind_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DirectorySave) Reset() {
+	*x = DirectorySave{}
+	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DirectorySave) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DirectorySave) ProtoMessage() {}
+
+func (x *DirectorySave) ProtoReflect() protoreflect.Message {
+	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DirectorySave.ProtoReflect.Descriptor instead.
+func (*DirectorySave) Descriptor() ([]byte, []int) {
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *DirectorySave) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *DirectorySave) GetAgeMs() int64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+func (x *DirectorySave) GetBehindMs() int64 {
+	if x != nil && x.BehindMs != nil {
+		return *x.BehindMs
+	}
+	return 0
+}
+
 // DirectoryBacklog describes the queued changes of the writers that have declared one directory.
 type DirectoryBacklog struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -571,7 +645,7 @@ type DirectoryBacklog struct {
 
 func (x *DirectoryBacklog) Reset() {
 	*x = DirectoryBacklog{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -583,7 +657,7 @@ func (x *DirectoryBacklog) String() string {
 func (*DirectoryBacklog) ProtoMessage() {}
 
 func (x *DirectoryBacklog) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[2]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -596,7 +670,7 @@ func (x *DirectoryBacklog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirectoryBacklog.ProtoReflect.Descriptor instead.
 func (*DirectoryBacklog) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{2}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *DirectoryBacklog) GetUrl() string {
@@ -667,7 +741,7 @@ type DirtyPieces struct {
 
 func (x *DirtyPieces) Reset() {
 	*x = DirtyPieces{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -679,7 +753,7 @@ func (x *DirtyPieces) String() string {
 func (*DirtyPieces) ProtoMessage() {}
 
 func (x *DirtyPieces) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[3]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -692,7 +766,7 @@ func (x *DirtyPieces) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirtyPieces.ProtoReflect.Descriptor instead.
 func (*DirtyPieces) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *DirtyPieces) GetGroups() []*DirtyPieces_Group {
@@ -727,7 +801,7 @@ type AnnounceShutdownRequest struct {
 
 func (x *AnnounceShutdownRequest) Reset() {
 	*x = AnnounceShutdownRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -739,7 +813,7 @@ func (x *AnnounceShutdownRequest) String() string {
 func (*AnnounceShutdownRequest) ProtoMessage() {}
 
 func (x *AnnounceShutdownRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[4]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -752,7 +826,7 @@ func (x *AnnounceShutdownRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceShutdownRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceShutdownRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *AnnounceShutdownRequest) GetNamespaceId() uint32 {
@@ -786,7 +860,7 @@ type AnnounceShutdownResponse struct {
 
 func (x *AnnounceShutdownResponse) Reset() {
 	*x = AnnounceShutdownResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -798,7 +872,7 @@ func (x *AnnounceShutdownResponse) String() string {
 func (*AnnounceShutdownResponse) ProtoMessage() {}
 
 func (x *AnnounceShutdownResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[5]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -811,7 +885,7 @@ func (x *AnnounceShutdownResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceShutdownResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceShutdownResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{5}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *AnnounceShutdownResponse) GetBacklog() *Backlog {
@@ -853,7 +927,7 @@ type Dependence struct {
 
 func (x *Dependence) Reset() {
 	*x = Dependence{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -865,7 +939,7 @@ func (x *Dependence) String() string {
 func (*Dependence) ProtoMessage() {}
 
 func (x *Dependence) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[6]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -878,7 +952,7 @@ func (x *Dependence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Dependence.ProtoReflect.Descriptor instead.
 func (*Dependence) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{6}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Dependence) GetDirtyPieces() int64 {
@@ -955,7 +1029,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -967,7 +1041,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[7]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -980,7 +1054,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{7}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ResolveRequest) GetNamespaceId() uint32 {
@@ -1013,7 +1087,7 @@ type ResolveResponse struct {
 
 func (x *ResolveResponse) Reset() {
 	*x = ResolveResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1025,7 +1099,7 @@ func (x *ResolveResponse) String() string {
 func (*ResolveResponse) ProtoMessage() {}
 
 func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[8]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1038,7 +1112,7 @@ func (x *ResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveResponse.ProtoReflect.Descriptor instead.
 func (*ResolveResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{8}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ResolveResponse) GetFound() bool {
@@ -1055,13 +1129,14 @@ type RollbackRequest struct {
 	From          uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
 	Through       uint64 `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
 	Prefix        []byte `protobuf:"bytes,80,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	IsKey         bool   `protobuf:"varint,4,opt,name=is_key,json=isKey,proto3" json:"is_key,omitempty"` // The prefix is a whole key, whose changes are given up whether or not they are lost.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RollbackRequest) Reset() {
 	*x = RollbackRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1073,7 +1148,7 @@ func (x *RollbackRequest) String() string {
 func (*RollbackRequest) ProtoMessage() {}
 
 func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[9]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1086,7 +1161,7 @@ func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackRequest.ProtoReflect.Descriptor instead.
 func (*RollbackRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{9}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RollbackRequest) GetNamespaceId() uint32 {
@@ -1117,6 +1192,13 @@ func (x *RollbackRequest) GetPrefix() []byte {
 	return nil
 }
 
+func (x *RollbackRequest) GetIsKey() bool {
+	if x != nil {
+		return x.IsKey
+	}
+	return false
+}
+
 // RollbackPlan describes the changes that a rollback discards. It is empty if none is lost.
 type RollbackPlan struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -1127,13 +1209,14 @@ type RollbackPlan struct {
 	Listed         []*RollbackPlan_Change `protobuf:"bytes,5,rep,name=listed,proto3" json:"listed,omitempty"`                                        // The oldest of them, in order.
 	EarlierChanges int64                  `protobuf:"varint,6,opt,name=earlier_changes,json=earlierChanges,proto3" json:"earlier_changes,omitempty"` // Of the same keys. They are kept, and must reach the origin first.
 	Done           bool                   `protobuf:"varint,7,opt,name=done,proto3" json:"done,omitempty"`                                           // This request has discarded the changes.
+	Url            string                 `protobuf:"bytes,8,opt,name=url,proto3" json:"url,omitempty"`                                              // Of a directory that contains all of their keys.
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RollbackPlan) Reset() {
 	*x = RollbackPlan{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1145,7 +1228,7 @@ func (x *RollbackPlan) String() string {
 func (*RollbackPlan) ProtoMessage() {}
 
 func (x *RollbackPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[10]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1158,7 +1241,7 @@ func (x *RollbackPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackPlan.ProtoReflect.Descriptor instead.
 func (*RollbackPlan) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RollbackPlan) GetFrom() uint64 {
@@ -1210,6 +1293,13 @@ func (x *RollbackPlan) GetDone() bool {
 	return false
 }
 
+func (x *RollbackPlan) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
 // Losses is the record of the keys whose changes a namespace's rollbacks have discarded.
 type Losses struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
@@ -1224,7 +1314,7 @@ type Losses struct {
 
 func (x *Losses) Reset() {
 	*x = Losses{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1236,7 +1326,7 @@ func (x *Losses) String() string {
 func (*Losses) ProtoMessage() {}
 
 func (x *Losses) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[11]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1249,7 +1339,7 @@ func (x *Losses) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Losses.ProtoReflect.Descriptor instead.
 func (*Losses) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Losses) GetLastRollback() uint64 {
@@ -1294,7 +1384,7 @@ type Loss struct {
 
 func (x *Loss) Reset() {
 	*x = Loss{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1306,7 +1396,7 @@ func (x *Loss) String() string {
 func (*Loss) ProtoMessage() {}
 
 func (x *Loss) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[12]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1319,7 +1409,7 @@ func (x *Loss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Loss.ProtoReflect.Descriptor instead.
 func (*Loss) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{12}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Loss) GetKey() []byte {
@@ -1367,7 +1457,7 @@ type AcknowledgeLossRequest struct {
 
 func (x *AcknowledgeLossRequest) Reset() {
 	*x = AcknowledgeLossRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1379,7 +1469,7 @@ func (x *AcknowledgeLossRequest) String() string {
 func (*AcknowledgeLossRequest) ProtoMessage() {}
 
 func (x *AcknowledgeLossRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[13]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1392,7 +1482,7 @@ func (x *AcknowledgeLossRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeLossRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeLossRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{13}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AcknowledgeLossRequest) GetNamespaceId() uint32 {
@@ -1417,7 +1507,7 @@ type AcknowledgeLossResponse struct {
 
 func (x *AcknowledgeLossResponse) Reset() {
 	*x = AcknowledgeLossResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1429,7 +1519,7 @@ func (x *AcknowledgeLossResponse) String() string {
 func (*AcknowledgeLossResponse) ProtoMessage() {}
 
 func (x *AcknowledgeLossResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[14]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1442,7 +1532,7 @@ func (x *AcknowledgeLossResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeLossResponse.ProtoReflect.Descriptor instead.
 func (*AcknowledgeLossResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{14}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
 }
 
 type GetLossesRequest struct {
@@ -1454,7 +1544,7 @@ type GetLossesRequest struct {
 
 func (x *GetLossesRequest) Reset() {
 	*x = GetLossesRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1466,7 +1556,7 @@ func (x *GetLossesRequest) String() string {
 func (*GetLossesRequest) ProtoMessage() {}
 
 func (x *GetLossesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[15]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1479,7 +1569,7 @@ func (x *GetLossesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetLossesRequest.ProtoReflect.Descriptor instead.
 func (*GetLossesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{15}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GetLossesRequest) GetNamespaceId() uint32 {
@@ -1500,7 +1590,7 @@ type RestoreLossesRequest struct {
 
 func (x *RestoreLossesRequest) Reset() {
 	*x = RestoreLossesRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1512,7 +1602,7 @@ func (x *RestoreLossesRequest) String() string {
 func (*RestoreLossesRequest) ProtoMessage() {}
 
 func (x *RestoreLossesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[16]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1525,7 +1615,7 @@ func (x *RestoreLossesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreLossesRequest.ProtoReflect.Descriptor instead.
 func (*RestoreLossesRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{16}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RestoreLossesRequest) GetNamespaceId() uint32 {
@@ -1557,7 +1647,7 @@ type RestoreLossesResponse struct {
 
 func (x *RestoreLossesResponse) Reset() {
 	*x = RestoreLossesResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1569,7 +1659,7 @@ func (x *RestoreLossesResponse) String() string {
 func (*RestoreLossesResponse) ProtoMessage() {}
 
 func (x *RestoreLossesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[17]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1582,7 +1672,7 @@ func (x *RestoreLossesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreLossesResponse.ProtoReflect.Descriptor instead.
 func (*RestoreLossesResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{17}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
 }
 
 type ConfirmRequest struct {
@@ -1595,7 +1685,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1607,7 +1697,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[18]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1620,7 +1710,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ConfirmRequest) GetNamespaceId() uint32 {
@@ -1646,7 +1736,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1748,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[19]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1761,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ConfirmResponse) GetResults() []*ConfirmResponse_Result {
@@ -1691,7 +1781,7 @@ type GetWriteIDsRequest struct {
 
 func (x *GetWriteIDsRequest) Reset() {
 	*x = GetWriteIDsRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1703,7 +1793,7 @@ func (x *GetWriteIDsRequest) String() string {
 func (*GetWriteIDsRequest) ProtoMessage() {}
 
 func (x *GetWriteIDsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[20]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1716,7 +1806,7 @@ func (x *GetWriteIDsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetWriteIDsRequest.ProtoReflect.Descriptor instead.
 func (*GetWriteIDsRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetWriteIDsRequest) GetNamespaceId() uint32 {
@@ -1745,7 +1835,7 @@ type GetWriteIDsResponse struct {
 
 func (x *GetWriteIDsResponse) Reset() {
 	*x = GetWriteIDsResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1757,7 +1847,7 @@ func (x *GetWriteIDsResponse) String() string {
 func (*GetWriteIDsResponse) ProtoMessage() {}
 
 func (x *GetWriteIDsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[21]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1770,7 +1860,7 @@ func (x *GetWriteIDsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetWriteIDsResponse.ProtoReflect.Descriptor instead.
 func (*GetWriteIDsResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{21}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetWriteIDsResponse) GetWriteIds() [][]byte {
@@ -1799,7 +1889,7 @@ type EvictRequest struct {
 
 func (x *EvictRequest) Reset() {
 	*x = EvictRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1811,7 +1901,7 @@ func (x *EvictRequest) String() string {
 func (*EvictRequest) ProtoMessage() {}
 
 func (x *EvictRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[22]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1824,7 +1914,7 @@ func (x *EvictRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictRequest.ProtoReflect.Descriptor instead.
 func (*EvictRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{22}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *EvictRequest) GetNamespaceId() uint32 {
@@ -1863,7 +1953,7 @@ type EvictResponse struct {
 
 func (x *EvictResponse) Reset() {
 	*x = EvictResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1875,7 +1965,7 @@ func (x *EvictResponse) String() string {
 func (*EvictResponse) ProtoMessage() {}
 
 func (x *EvictResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[23]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1888,7 +1978,7 @@ func (x *EvictResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EvictResponse.ProtoReflect.Descriptor instead.
 func (*EvictResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{23}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24}
 }
 
 type SendPartRequest struct {
@@ -1906,7 +1996,7 @@ type SendPartRequest struct {
 
 func (x *SendPartRequest) Reset() {
 	*x = SendPartRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1918,7 +2008,7 @@ func (x *SendPartRequest) String() string {
 func (*SendPartRequest) ProtoMessage() {}
 
 func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[24]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1931,7 +2021,7 @@ func (x *SendPartRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartRequest.ProtoReflect.Descriptor instead.
 func (*SendPartRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{24}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SendPartRequest) GetNamespaceId() uint32 {
@@ -1994,7 +2084,7 @@ type UploadedPrefix struct {
 
 func (x *UploadedPrefix) Reset() {
 	*x = UploadedPrefix{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2006,7 +2096,7 @@ func (x *UploadedPrefix) String() string {
 func (*UploadedPrefix) ProtoMessage() {}
 
 func (x *UploadedPrefix) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[25]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2019,7 +2109,7 @@ func (x *UploadedPrefix) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadedPrefix.ProtoReflect.Descriptor instead.
 func (*UploadedPrefix) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{25}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *UploadedPrefix) GetObject() *OriginState {
@@ -2045,7 +2135,7 @@ type SendPartResponse struct {
 
 func (x *SendPartResponse) Reset() {
 	*x = SendPartResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2057,7 +2147,7 @@ func (x *SendPartResponse) String() string {
 func (*SendPartResponse) ProtoMessage() {}
 
 func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[26]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2070,7 +2160,7 @@ func (x *SendPartResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SendPartResponse.ProtoReflect.Descriptor instead.
 func (*SendPartResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{26}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SendPartResponse) GetTag() string {
@@ -2090,7 +2180,7 @@ type ProbeOriginRequest struct {
 
 func (x *ProbeOriginRequest) Reset() {
 	*x = ProbeOriginRequest{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2102,7 +2192,7 @@ func (x *ProbeOriginRequest) String() string {
 func (*ProbeOriginRequest) ProtoMessage() {}
 
 func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[27]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2115,7 +2205,7 @@ func (x *ProbeOriginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginRequest.ProtoReflect.Descriptor instead.
 func (*ProbeOriginRequest) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{27}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ProbeOriginRequest) GetNamespaceId() uint32 {
@@ -2141,7 +2231,7 @@ type ProbeOriginResponse struct {
 
 func (x *ProbeOriginResponse) Reset() {
 	*x = ProbeOriginResponse{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2153,7 +2243,7 @@ func (x *ProbeOriginResponse) String() string {
 func (*ProbeOriginResponse) ProtoMessage() {}
 
 func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[28]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2166,7 +2256,7 @@ func (x *ProbeOriginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProbeOriginResponse.ProtoReflect.Descriptor instead.
 func (*ProbeOriginResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{28}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ProbeOriginResponse) GetMarkUnknown() bool {
@@ -2224,7 +2314,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2236,7 +2326,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[29]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,7 +2339,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Change) GetIndex() uint64 {
@@ -2459,7 +2549,7 @@ type KeyChanges struct {
 
 func (x *KeyChanges) Reset() {
 	*x = KeyChanges{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2471,7 +2561,7 @@ func (x *KeyChanges) String() string {
 func (*KeyChanges) ProtoMessage() {}
 
 func (x *KeyChanges) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[30]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2484,7 +2574,7 @@ func (x *KeyChanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChanges.ProtoReflect.Descriptor instead.
 func (*KeyChanges) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *KeyChanges) GetFirst() uint64 {
@@ -2512,7 +2602,7 @@ type Replacements struct {
 
 func (x *Replacements) Reset() {
 	*x = Replacements{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2524,7 +2614,7 @@ func (x *Replacements) String() string {
 func (*Replacements) ProtoMessage() {}
 
 func (x *Replacements) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[31]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2537,7 +2627,7 @@ func (x *Replacements) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replacements.ProtoReflect.Descriptor instead.
 func (*Replacements) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{31}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Replacements) GetObjects() int64 {
@@ -2570,7 +2660,7 @@ type OriginState struct {
 
 func (x *OriginState) Reset() {
 	*x = OriginState{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2582,7 +2672,7 @@ func (x *OriginState) String() string {
 func (*OriginState) ProtoMessage() {}
 
 func (x *OriginState) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[32]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2595,7 +2685,7 @@ func (x *OriginState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginState.ProtoReflect.Descriptor instead.
 func (*OriginState) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{32}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *OriginState) GetVersion() []byte {
@@ -2654,7 +2744,7 @@ type WriteBackOp struct {
 
 func (x *WriteBackOp) Reset() {
 	*x = WriteBackOp{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2666,7 +2756,7 @@ func (x *WriteBackOp) String() string {
 func (*WriteBackOp) ProtoMessage() {}
 
 func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[33]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2679,7 +2769,7 @@ func (x *WriteBackOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp.ProtoReflect.Descriptor instead.
 func (*WriteBackOp) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{33}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *WriteBackOp) GetNamespaceId() uint32 {
@@ -2721,7 +2811,7 @@ type Arrival struct {
 
 func (x *Arrival) Reset() {
 	*x = Arrival{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2733,7 +2823,7 @@ func (x *Arrival) String() string {
 func (*Arrival) ProtoMessage() {}
 
 func (x *Arrival) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[34]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2746,7 +2836,7 @@ func (x *Arrival) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arrival.ProtoReflect.Descriptor instead.
 func (*Arrival) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{34}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Arrival) GetTerm() uint64 {
@@ -2773,7 +2863,7 @@ type DirtyPieces_Group struct {
 
 func (x *DirtyPieces_Group) Reset() {
 	*x = DirtyPieces_Group{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2785,7 +2875,7 @@ func (x *DirtyPieces_Group) String() string {
 func (*DirtyPieces_Group) ProtoMessage() {}
 
 func (x *DirtyPieces_Group) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[35]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2798,7 +2888,7 @@ func (x *DirtyPieces_Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DirtyPieces_Group.ProtoReflect.Descriptor instead.
 func (*DirtyPieces_Group) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{3, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{4, 0}
 }
 
 func (x *DirtyPieces_Group) GetHolders() []uint64 {
@@ -2827,7 +2917,7 @@ type RollbackPlan_Change struct {
 
 func (x *RollbackPlan_Change) Reset() {
 	*x = RollbackPlan_Change{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2839,7 +2929,7 @@ func (x *RollbackPlan_Change) String() string {
 func (*RollbackPlan_Change) ProtoMessage() {}
 
 func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[36]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2852,7 +2942,7 @@ func (x *RollbackPlan_Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackPlan_Change.ProtoReflect.Descriptor instead.
 func (*RollbackPlan_Change) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{10, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{11, 0}
 }
 
 func (x *RollbackPlan_Change) GetKey() []byte {
@@ -2893,7 +2983,7 @@ type ConfirmRequest_Key struct {
 
 func (x *ConfirmRequest_Key) Reset() {
 	*x = ConfirmRequest_Key{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2905,7 +2995,7 @@ func (x *ConfirmRequest_Key) String() string {
 func (*ConfirmRequest_Key) ProtoMessage() {}
 
 func (x *ConfirmRequest_Key) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[37]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2918,7 +3008,7 @@ func (x *ConfirmRequest_Key) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest_Key.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest_Key) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{18, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19, 0}
 }
 
 func (x *ConfirmRequest_Key) GetKey() []byte {
@@ -2946,7 +3036,7 @@ type ConfirmResponse_Result struct {
 
 func (x *ConfirmResponse_Result) Reset() {
 	*x = ConfirmResponse_Result{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2958,7 +3048,7 @@ func (x *ConfirmResponse_Result) String() string {
 func (*ConfirmResponse_Result) ProtoMessage() {}
 
 func (x *ConfirmResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[38]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2971,7 +3061,7 @@ func (x *ConfirmResponse_Result) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse_Result.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse_Result) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{19, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{20, 0}
 }
 
 func (x *ConfirmResponse_Result) GetVersion() uint64 {
@@ -3006,7 +3096,7 @@ type Change_Chunks struct {
 
 func (x *Change_Chunks) Reset() {
 	*x = Change_Chunks{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3018,7 +3108,7 @@ func (x *Change_Chunks) String() string {
 func (*Change_Chunks) ProtoMessage() {}
 
 func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[39]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3031,7 +3121,7 @@ func (x *Change_Chunks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change_Chunks.ProtoReflect.Descriptor instead.
 func (*Change_Chunks) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{29, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{30, 0}
 }
 
 func (x *Change_Chunks) GetBlobId() []byte {
@@ -3058,7 +3148,7 @@ type WriteBackOp_Part struct {
 
 func (x *WriteBackOp_Part) Reset() {
 	*x = WriteBackOp_Part{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[40]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3070,7 +3160,7 @@ func (x *WriteBackOp_Part) String() string {
 func (*WriteBackOp_Part) ProtoMessage() {}
 
 func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[40]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3083,7 +3173,7 @@ func (x *WriteBackOp_Part) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Part.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Part) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{33, 0}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{34, 0}
 }
 
 func (x *WriteBackOp_Part) GetNumber() uint32 {
@@ -3119,7 +3209,7 @@ type WriteBackOp_Step struct {
 
 func (x *WriteBackOp_Step) Reset() {
 	*x = WriteBackOp_Step{}
-	mi := &file_kvd_v1_writeback_proto_msgTypes[41]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3131,7 +3221,7 @@ func (x *WriteBackOp_Step) String() string {
 func (*WriteBackOp_Step) ProtoMessage() {}
 
 func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_writeback_proto_msgTypes[41]
+	mi := &file_kvd_v1_writeback_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3144,7 +3234,7 @@ func (x *WriteBackOp_Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteBackOp_Step.ProtoReflect.Descriptor instead.
 func (*WriteBackOp_Step) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{33, 1}
+	return file_kvd_v1_writeback_proto_rawDescGZIP(), []int{34, 1}
 }
 
 func (x *WriteBackOp_Step) GetAction() WriteBackOp_Action {
@@ -3231,7 +3321,7 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\btimeline\x18< \x01(\v2\x10.kvd.v1.TimelineR\btimeline\x12\x16\n" +
 	"\x06writer\x18P \x01(\bR\x06writer\x12\x18\n" +
 	"\aoverlap\x18Z \x01(\rR\aoverlap\x12!\n" +
-	"\ffor_revision\x18[ \x01(\bR\vforRevision\"\xa4\x06\n" +
+	"\ffor_revision\x18[ \x01(\bR\vforRevision\"\xd1\x06\n" +
 	"\aBacklog\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -3260,7 +3350,14 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\rlast_rollback\x18< \x01(\x04R\flastRollback\x12.\n" +
 	"\x13awaits_late_request\x18= \x01(\bR\x11awaitsLateRequest\x12:\n" +
 	"\vdirectories\x18F \x03(\v2\x18.kvd.v1.DirectoryBacklogR\vdirectories\x12\x1a\n" +
-	"\boverlaps\x18Z \x03(\rR\boverlaps\"\xe7\x01\n" +
+	"\boverlaps\x18Z \x03(\rR\boverlaps\x12+\n" +
+	"\x05saves\x18d \x03(\v2\x15.kvd.v1.DirectorySaveR\x05saves\"h\n" +
+	"\rDirectorySave\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x15\n" +
+	"\x06age_ms\x18\x02 \x01(\x03R\x05ageMs\x12 \n" +
+	"\tbehind_ms\x18\x03 \x01(\x03H\x00R\bbehindMs\x88\x01\x01B\f\n" +
+	"\n" +
+	"_behind_ms\"\xe7\x01\n" +
 	"\x10DirectoryBacklog\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n" +
 	"\achanges\x18\x02 \x01(\x03R\achanges\x12\x14\n" +
@@ -3300,25 +3397,27 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\vpoll_age_ms\x18\a \x01(\x03H\x00R\tpollAgeMs\x88\x01\x01\x12+\n" +
 	"\x11writers_connected\x18\b \x01(\bR\x10writersConnected\x12\x1c\n" +
 	"\treceiving\x18\t \x01(\bR\treceivingB\x0e\n" +
-	"\f_poll_age_ms\"\xe4\x01\n" +
+	"\f_poll_age_ms\"\x8c\x02\n" +
 	"\x0eResolveRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12A\n" +
 	"\n" +
 	"resolution\x18\x03 \x01(\x0e2!.kvd.v1.ResolveRequest.ResolutionR\n" +
-	"resolution\"Z\n" +
+	"resolution\"\x81\x01\n" +
 	"\n" +
 	"Resolution\x12\x1a\n" +
 	"\x16RESOLUTION_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14RESOLUTION_OVERWRITE\x10\x01\x12\x16\n" +
-	"\x12RESOLUTION_DISCARD\x10\x02\"'\n" +
+	"\x12RESOLUTION_DISCARD\x10\x02\x12%\n" +
+	"!RESOLUTION_DISCARD_UNLESS_AWAITED\x10\x03\"'\n" +
 	"\x0fResolveResponse\x12\x14\n" +
-	"\x05found\x18\x01 \x01(\bR\x05found\"z\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\"\x91\x01\n" +
 	"\x0fRollbackRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +
 	"\athrough\x18\x03 \x01(\x04R\athrough\x12\x16\n" +
-	"\x06prefix\x18P \x01(\fR\x06prefix\"\xba\x02\n" +
+	"\x06prefix\x18P \x01(\fR\x06prefix\x12\x15\n" +
+	"\x06is_key\x18\x04 \x01(\bR\x05isKey\"\xcc\x02\n" +
 	"\fRollbackPlan\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x04R\x04from\x12\x18\n" +
 	"\athrough\x18\x02 \x01(\x04R\athrough\x12\x18\n" +
@@ -3326,7 +3425,8 @@ const file_kvd_v1_writeback_proto_rawDesc = "" +
 	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\x123\n" +
 	"\x06listed\x18\x05 \x03(\v2\x1b.kvd.v1.RollbackPlan.ChangeR\x06listed\x12'\n" +
 	"\x0fearlier_changes\x18\x06 \x01(\x03R\x0eearlierChanges\x12\x12\n" +
-	"\x04done\x18\a \x01(\bR\x04done\x1aZ\n" +
+	"\x04done\x18\a \x01(\bR\x04done\x12\x10\n" +
+	"\x03url\x18\b \x01(\tR\x03url\x1aZ\n" +
 	"\x06Change\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x16\n" +
 	"\x06delete\x18\x02 \x01(\bR\x06delete\x12\x12\n" +
@@ -3532,116 +3632,118 @@ func file_kvd_v1_writeback_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_writeback_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_kvd_v1_writeback_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_kvd_v1_writeback_proto_goTypes = []any{
 	(ResolveRequest_Resolution)(0),   // 0: kvd.v1.ResolveRequest.Resolution
 	(Change_Condition)(0),            // 1: kvd.v1.Change.Condition
 	(WriteBackOp_Action)(0),          // 2: kvd.v1.WriteBackOp.Action
 	(*BacklogRequest)(nil),           // 3: kvd.v1.BacklogRequest
 	(*Backlog)(nil),                  // 4: kvd.v1.Backlog
-	(*DirectoryBacklog)(nil),         // 5: kvd.v1.DirectoryBacklog
-	(*DirtyPieces)(nil),              // 6: kvd.v1.DirtyPieces
-	(*AnnounceShutdownRequest)(nil),  // 7: kvd.v1.AnnounceShutdownRequest
-	(*AnnounceShutdownResponse)(nil), // 8: kvd.v1.AnnounceShutdownResponse
-	(*Dependence)(nil),               // 9: kvd.v1.Dependence
-	(*ResolveRequest)(nil),           // 10: kvd.v1.ResolveRequest
-	(*ResolveResponse)(nil),          // 11: kvd.v1.ResolveResponse
-	(*RollbackRequest)(nil),          // 12: kvd.v1.RollbackRequest
-	(*RollbackPlan)(nil),             // 13: kvd.v1.RollbackPlan
-	(*Losses)(nil),                   // 14: kvd.v1.Losses
-	(*Loss)(nil),                     // 15: kvd.v1.Loss
-	(*AcknowledgeLossRequest)(nil),   // 16: kvd.v1.AcknowledgeLossRequest
-	(*AcknowledgeLossResponse)(nil),  // 17: kvd.v1.AcknowledgeLossResponse
-	(*GetLossesRequest)(nil),         // 18: kvd.v1.GetLossesRequest
-	(*RestoreLossesRequest)(nil),     // 19: kvd.v1.RestoreLossesRequest
-	(*RestoreLossesResponse)(nil),    // 20: kvd.v1.RestoreLossesResponse
-	(*ConfirmRequest)(nil),           // 21: kvd.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),          // 22: kvd.v1.ConfirmResponse
-	(*GetWriteIDsRequest)(nil),       // 23: kvd.v1.GetWriteIDsRequest
-	(*GetWriteIDsResponse)(nil),      // 24: kvd.v1.GetWriteIDsResponse
-	(*EvictRequest)(nil),             // 25: kvd.v1.EvictRequest
-	(*EvictResponse)(nil),            // 26: kvd.v1.EvictResponse
-	(*SendPartRequest)(nil),          // 27: kvd.v1.SendPartRequest
-	(*UploadedPrefix)(nil),           // 28: kvd.v1.UploadedPrefix
-	(*SendPartResponse)(nil),         // 29: kvd.v1.SendPartResponse
-	(*ProbeOriginRequest)(nil),       // 30: kvd.v1.ProbeOriginRequest
-	(*ProbeOriginResponse)(nil),      // 31: kvd.v1.ProbeOriginResponse
-	(*Change)(nil),                   // 32: kvd.v1.Change
-	(*KeyChanges)(nil),               // 33: kvd.v1.KeyChanges
-	(*Replacements)(nil),             // 34: kvd.v1.Replacements
-	(*OriginState)(nil),              // 35: kvd.v1.OriginState
-	(*WriteBackOp)(nil),              // 36: kvd.v1.WriteBackOp
-	(*Arrival)(nil),                  // 37: kvd.v1.Arrival
-	(*DirtyPieces_Group)(nil),        // 38: kvd.v1.DirtyPieces.Group
-	(*RollbackPlan_Change)(nil),      // 39: kvd.v1.RollbackPlan.Change
-	(*ConfirmRequest_Key)(nil),       // 40: kvd.v1.ConfirmRequest.Key
-	(*ConfirmResponse_Result)(nil),   // 41: kvd.v1.ConfirmResponse.Result
-	(*Change_Chunks)(nil),            // 42: kvd.v1.Change.Chunks
-	(*WriteBackOp_Part)(nil),         // 43: kvd.v1.WriteBackOp.Part
-	(*WriteBackOp_Step)(nil),         // 44: kvd.v1.WriteBackOp.Step
-	nil,                              // 45: kvd.v1.WriteBackOp.Step.OriginsEntry
-	(*Timeline)(nil),                 // 46: kvd.v1.Timeline
-	(*ItemError)(nil),                // 47: kvd.v1.ItemError
+	(*DirectorySave)(nil),            // 5: kvd.v1.DirectorySave
+	(*DirectoryBacklog)(nil),         // 6: kvd.v1.DirectoryBacklog
+	(*DirtyPieces)(nil),              // 7: kvd.v1.DirtyPieces
+	(*AnnounceShutdownRequest)(nil),  // 8: kvd.v1.AnnounceShutdownRequest
+	(*AnnounceShutdownResponse)(nil), // 9: kvd.v1.AnnounceShutdownResponse
+	(*Dependence)(nil),               // 10: kvd.v1.Dependence
+	(*ResolveRequest)(nil),           // 11: kvd.v1.ResolveRequest
+	(*ResolveResponse)(nil),          // 12: kvd.v1.ResolveResponse
+	(*RollbackRequest)(nil),          // 13: kvd.v1.RollbackRequest
+	(*RollbackPlan)(nil),             // 14: kvd.v1.RollbackPlan
+	(*Losses)(nil),                   // 15: kvd.v1.Losses
+	(*Loss)(nil),                     // 16: kvd.v1.Loss
+	(*AcknowledgeLossRequest)(nil),   // 17: kvd.v1.AcknowledgeLossRequest
+	(*AcknowledgeLossResponse)(nil),  // 18: kvd.v1.AcknowledgeLossResponse
+	(*GetLossesRequest)(nil),         // 19: kvd.v1.GetLossesRequest
+	(*RestoreLossesRequest)(nil),     // 20: kvd.v1.RestoreLossesRequest
+	(*RestoreLossesResponse)(nil),    // 21: kvd.v1.RestoreLossesResponse
+	(*ConfirmRequest)(nil),           // 22: kvd.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),          // 23: kvd.v1.ConfirmResponse
+	(*GetWriteIDsRequest)(nil),       // 24: kvd.v1.GetWriteIDsRequest
+	(*GetWriteIDsResponse)(nil),      // 25: kvd.v1.GetWriteIDsResponse
+	(*EvictRequest)(nil),             // 26: kvd.v1.EvictRequest
+	(*EvictResponse)(nil),            // 27: kvd.v1.EvictResponse
+	(*SendPartRequest)(nil),          // 28: kvd.v1.SendPartRequest
+	(*UploadedPrefix)(nil),           // 29: kvd.v1.UploadedPrefix
+	(*SendPartResponse)(nil),         // 30: kvd.v1.SendPartResponse
+	(*ProbeOriginRequest)(nil),       // 31: kvd.v1.ProbeOriginRequest
+	(*ProbeOriginResponse)(nil),      // 32: kvd.v1.ProbeOriginResponse
+	(*Change)(nil),                   // 33: kvd.v1.Change
+	(*KeyChanges)(nil),               // 34: kvd.v1.KeyChanges
+	(*Replacements)(nil),             // 35: kvd.v1.Replacements
+	(*OriginState)(nil),              // 36: kvd.v1.OriginState
+	(*WriteBackOp)(nil),              // 37: kvd.v1.WriteBackOp
+	(*Arrival)(nil),                  // 38: kvd.v1.Arrival
+	(*DirtyPieces_Group)(nil),        // 39: kvd.v1.DirtyPieces.Group
+	(*RollbackPlan_Change)(nil),      // 40: kvd.v1.RollbackPlan.Change
+	(*ConfirmRequest_Key)(nil),       // 41: kvd.v1.ConfirmRequest.Key
+	(*ConfirmResponse_Result)(nil),   // 42: kvd.v1.ConfirmResponse.Result
+	(*Change_Chunks)(nil),            // 43: kvd.v1.Change.Chunks
+	(*WriteBackOp_Part)(nil),         // 44: kvd.v1.WriteBackOp.Part
+	(*WriteBackOp_Step)(nil),         // 45: kvd.v1.WriteBackOp.Step
+	nil,                              // 46: kvd.v1.WriteBackOp.Step.OriginsEntry
+	(*Timeline)(nil),                 // 47: kvd.v1.Timeline
+	(*ItemError)(nil),                // 48: kvd.v1.ItemError
 }
 var file_kvd_v1_writeback_proto_depIdxs = []int32{
-	46, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
-	47, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
-	34, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
-	47, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
-	6,  // 4: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
-	5,  // 5: kvd.v1.Backlog.directories:type_name -> kvd.v1.DirectoryBacklog
-	47, // 6: kvd.v1.DirectoryBacklog.error:type_name -> kvd.v1.ItemError
-	38, // 7: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
-	4,  // 8: kvd.v1.AnnounceShutdownResponse.backlog:type_name -> kvd.v1.Backlog
-	9,  // 9: kvd.v1.AnnounceShutdownResponse.dependence:type_name -> kvd.v1.Dependence
-	0,  // 10: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
-	39, // 11: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
-	15, // 12: kvd.v1.Losses.unresolved:type_name -> kvd.v1.Loss
-	15, // 13: kvd.v1.Losses.resolved:type_name -> kvd.v1.Loss
-	14, // 14: kvd.v1.RestoreLossesRequest.losses:type_name -> kvd.v1.Losses
-	40, // 15: kvd.v1.ConfirmRequest.keys:type_name -> kvd.v1.ConfirmRequest.Key
-	41, // 16: kvd.v1.ConfirmResponse.results:type_name -> kvd.v1.ConfirmResponse.Result
-	28, // 17: kvd.v1.SendPartRequest.uploaded:type_name -> kvd.v1.UploadedPrefix
-	35, // 18: kvd.v1.UploadedPrefix.object:type_name -> kvd.v1.OriginState
-	1,  // 19: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
-	42, // 20: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
-	44, // 21: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
-	47, // 22: kvd.v1.ConfirmResponse.Result.error:type_name -> kvd.v1.ItemError
-	2,  // 23: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
-	35, // 24: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
-	43, // 25: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
-	45, // 26: kvd.v1.WriteBackOp.Step.origins:type_name -> kvd.v1.WriteBackOp.Step.OriginsEntry
-	14, // 27: kvd.v1.WriteBackOp.Step.losses:type_name -> kvd.v1.Losses
-	35, // 28: kvd.v1.WriteBackOp.Step.OriginsEntry.value:type_name -> kvd.v1.OriginState
-	3,  // 29: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
-	10, // 30: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
-	12, // 31: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
-	16, // 32: kvd.v1.WriteBack.AcknowledgeLoss:input_type -> kvd.v1.AcknowledgeLossRequest
-	21, // 33: kvd.v1.WriteBack.Confirm:input_type -> kvd.v1.ConfirmRequest
-	23, // 34: kvd.v1.WriteBack.GetWriteIDs:input_type -> kvd.v1.GetWriteIDsRequest
-	18, // 35: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
-	19, // 36: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
-	25, // 37: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
-	7,  // 38: kvd.v1.WriteBack.AnnounceShutdown:input_type -> kvd.v1.AnnounceShutdownRequest
-	27, // 39: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
-	30, // 40: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
-	4,  // 41: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
-	11, // 42: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
-	13, // 43: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
-	17, // 44: kvd.v1.WriteBack.AcknowledgeLoss:output_type -> kvd.v1.AcknowledgeLossResponse
-	22, // 45: kvd.v1.WriteBack.Confirm:output_type -> kvd.v1.ConfirmResponse
-	24, // 46: kvd.v1.WriteBack.GetWriteIDs:output_type -> kvd.v1.GetWriteIDsResponse
-	14, // 47: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
-	20, // 48: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
-	26, // 49: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
-	8,  // 50: kvd.v1.WriteBack.AnnounceShutdown:output_type -> kvd.v1.AnnounceShutdownResponse
-	29, // 51: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
-	31, // 52: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
-	41, // [41:53] is the sub-list for method output_type
-	29, // [29:41] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	47, // 0: kvd.v1.BacklogRequest.timeline:type_name -> kvd.v1.Timeline
+	48, // 1: kvd.v1.Backlog.error:type_name -> kvd.v1.ItemError
+	35, // 2: kvd.v1.Backlog.replacements:type_name -> kvd.v1.Replacements
+	48, // 3: kvd.v1.Backlog.loss:type_name -> kvd.v1.ItemError
+	7,  // 4: kvd.v1.Backlog.pieces:type_name -> kvd.v1.DirtyPieces
+	6,  // 5: kvd.v1.Backlog.directories:type_name -> kvd.v1.DirectoryBacklog
+	5,  // 6: kvd.v1.Backlog.saves:type_name -> kvd.v1.DirectorySave
+	48, // 7: kvd.v1.DirectoryBacklog.error:type_name -> kvd.v1.ItemError
+	39, // 8: kvd.v1.DirtyPieces.groups:type_name -> kvd.v1.DirtyPieces.Group
+	4,  // 9: kvd.v1.AnnounceShutdownResponse.backlog:type_name -> kvd.v1.Backlog
+	10, // 10: kvd.v1.AnnounceShutdownResponse.dependence:type_name -> kvd.v1.Dependence
+	0,  // 11: kvd.v1.ResolveRequest.resolution:type_name -> kvd.v1.ResolveRequest.Resolution
+	40, // 12: kvd.v1.RollbackPlan.listed:type_name -> kvd.v1.RollbackPlan.Change
+	16, // 13: kvd.v1.Losses.unresolved:type_name -> kvd.v1.Loss
+	16, // 14: kvd.v1.Losses.resolved:type_name -> kvd.v1.Loss
+	15, // 15: kvd.v1.RestoreLossesRequest.losses:type_name -> kvd.v1.Losses
+	41, // 16: kvd.v1.ConfirmRequest.keys:type_name -> kvd.v1.ConfirmRequest.Key
+	42, // 17: kvd.v1.ConfirmResponse.results:type_name -> kvd.v1.ConfirmResponse.Result
+	29, // 18: kvd.v1.SendPartRequest.uploaded:type_name -> kvd.v1.UploadedPrefix
+	36, // 19: kvd.v1.UploadedPrefix.object:type_name -> kvd.v1.OriginState
+	1,  // 20: kvd.v1.Change.condition:type_name -> kvd.v1.Change.Condition
+	43, // 21: kvd.v1.Change.chunks:type_name -> kvd.v1.Change.Chunks
+	45, // 22: kvd.v1.WriteBackOp.steps:type_name -> kvd.v1.WriteBackOp.Step
+	48, // 23: kvd.v1.ConfirmResponse.Result.error:type_name -> kvd.v1.ItemError
+	2,  // 24: kvd.v1.WriteBackOp.Step.action:type_name -> kvd.v1.WriteBackOp.Action
+	36, // 25: kvd.v1.WriteBackOp.Step.origin:type_name -> kvd.v1.OriginState
+	44, // 26: kvd.v1.WriteBackOp.Step.parts:type_name -> kvd.v1.WriteBackOp.Part
+	46, // 27: kvd.v1.WriteBackOp.Step.origins:type_name -> kvd.v1.WriteBackOp.Step.OriginsEntry
+	15, // 28: kvd.v1.WriteBackOp.Step.losses:type_name -> kvd.v1.Losses
+	36, // 29: kvd.v1.WriteBackOp.Step.OriginsEntry.value:type_name -> kvd.v1.OriginState
+	3,  // 30: kvd.v1.WriteBack.GetBacklog:input_type -> kvd.v1.BacklogRequest
+	11, // 31: kvd.v1.WriteBack.Resolve:input_type -> kvd.v1.ResolveRequest
+	13, // 32: kvd.v1.WriteBack.Rollback:input_type -> kvd.v1.RollbackRequest
+	17, // 33: kvd.v1.WriteBack.AcknowledgeLoss:input_type -> kvd.v1.AcknowledgeLossRequest
+	22, // 34: kvd.v1.WriteBack.Confirm:input_type -> kvd.v1.ConfirmRequest
+	24, // 35: kvd.v1.WriteBack.GetWriteIDs:input_type -> kvd.v1.GetWriteIDsRequest
+	19, // 36: kvd.v1.WriteBack.GetLosses:input_type -> kvd.v1.GetLossesRequest
+	20, // 37: kvd.v1.WriteBack.RestoreLosses:input_type -> kvd.v1.RestoreLossesRequest
+	26, // 38: kvd.v1.WriteBack.Evict:input_type -> kvd.v1.EvictRequest
+	8,  // 39: kvd.v1.WriteBack.AnnounceShutdown:input_type -> kvd.v1.AnnounceShutdownRequest
+	28, // 40: kvd.v1.WriteBack.SendPart:input_type -> kvd.v1.SendPartRequest
+	31, // 41: kvd.v1.WriteBack.Probe:input_type -> kvd.v1.ProbeOriginRequest
+	4,  // 42: kvd.v1.WriteBack.GetBacklog:output_type -> kvd.v1.Backlog
+	12, // 43: kvd.v1.WriteBack.Resolve:output_type -> kvd.v1.ResolveResponse
+	14, // 44: kvd.v1.WriteBack.Rollback:output_type -> kvd.v1.RollbackPlan
+	18, // 45: kvd.v1.WriteBack.AcknowledgeLoss:output_type -> kvd.v1.AcknowledgeLossResponse
+	23, // 46: kvd.v1.WriteBack.Confirm:output_type -> kvd.v1.ConfirmResponse
+	25, // 47: kvd.v1.WriteBack.GetWriteIDs:output_type -> kvd.v1.GetWriteIDsResponse
+	15, // 48: kvd.v1.WriteBack.GetLosses:output_type -> kvd.v1.Losses
+	21, // 49: kvd.v1.WriteBack.RestoreLosses:output_type -> kvd.v1.RestoreLossesResponse
+	27, // 50: kvd.v1.WriteBack.Evict:output_type -> kvd.v1.EvictResponse
+	9,  // 51: kvd.v1.WriteBack.AnnounceShutdown:output_type -> kvd.v1.AnnounceShutdownResponse
+	30, // 52: kvd.v1.WriteBack.SendPart:output_type -> kvd.v1.SendPartResponse
+	32, // 53: kvd.v1.WriteBack.Probe:output_type -> kvd.v1.ProbeOriginResponse
+	42, // [42:54] is the sub-list for method output_type
+	30, // [30:42] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_kvd_v1_writeback_proto_init() }
@@ -3650,14 +3752,15 @@ func file_kvd_v1_writeback_proto_init() {
 		return
 	}
 	file_kvd_v1_kv_proto_init()
-	file_kvd_v1_writeback_proto_msgTypes[6].OneofWrappers = []any{}
+	file_kvd_v1_writeback_proto_msgTypes[2].OneofWrappers = []any{}
+	file_kvd_v1_writeback_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_writeback_proto_rawDesc), len(file_kvd_v1_writeback_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   43,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
