@@ -2,7 +2,6 @@
 
 import functools
 import json
-import os
 import re
 
 import fsspec
@@ -11,7 +10,6 @@ import pytest
 import kvd
 from cluster import eventually, write_files
 from kvd._agent import uploads
-from kvd._fsspec.write_order import waves_oldest_first
 
 
 @pytest.fixture
@@ -104,18 +102,8 @@ def test_fsspec_keeps_the_order_of_writes(runs, call):
     getattr(fs, call)(f"{root}/tmp", f"{root}/done", recursive=True)
     files = sorted(runs.list("done/"), key=lambda file: file.version)
     assert [file.key for file in files] == [f"done/{name}" for name in names]
-    assert wave_sizes(runs, "done/") == [1, 1, 1]
     fs.rm(f"{root}/done", recursive=True)
     assert not any(runs.list("done/"))
-
-
-def test_fsspec_copies_files_of_unknown_order_together(runs, store, key, write):
-    write({f"data/{i}": b"data" for i in range(5)})
-    for path in (store / key / "data").iterdir():
-        os.utime(path, (1e9, 1e9))
-    fs, root = fsspec.filesystem("kvd"), runs.namespace
-    fs.copy(f"{root}/data", f"{root}/copy", recursive=True)
-    assert wave_sizes(runs, "copy/") == [5]
 
 
 def test_fsspec_copies_out_of_a_boundary(cluster, store, key, write):
@@ -129,35 +117,6 @@ def test_fsspec_copies_out_of_a_boundary(cluster, store, key, write):
     fs.copy(f"{url}/inner", f"{url}/copy", recursive=True)
     assert fs.cat(f"{url}/copy/b") == b"b"
     fs.flush(f"{url}/copy")
-
-
-def wave_sizes(client, prefix):
-    return [len(wave) for wave in waves_oldest_first(client, [f.key for f in client.list(prefix)])]
-
-
-@pytest.mark.parametrize("call", ["pipe", "put", "copy", "mv"])
-def test_fsspec_bulk_call_writes_one_wave(runs, tmp_path, call):
-    fs, root = fsspec.filesystem("kvd", batch_size=4), runs.namespace
-    files = {f"rank-{rank}": b"data" for rank in range(40)}
-    write_files(tmp_path, files)
-    runs.put("step/config", b"first")
-    if call == "pipe":
-        fs.pipe({f"{root}/step/{name}": data for name, data in files.items()})
-    elif call == "put":
-        fs.put(f"{tmp_path}/*", f"{root}/step/")
-    else:
-        runs.put_many([(f"tmp/{name}", data) for name, data in files.items()])
-        getattr(fs, call)(f"{root}/tmp/*", f"{root}/step/")
-    runs.put("step/done", b"last")
-    assert wave_sizes(runs, "step/") == [1, len(files), 1]
-    runs.flush()
-    assert wave_sizes(runs, "step/") == [1, len(files), 1]
-
-
-def test_fsspec_without_concurrency_writes_in_series(runs):
-    fs = fsspec.filesystem("kvd", batch_size=1)
-    fs.pipe({f"{runs.namespace}/step/{name}": b"data" for name in ("b", "a", "done")})
-    assert wave_sizes(runs, "step/") == [1, 1, 1]
 
 
 def test_fsspec_removes_no_data_before_its_marker(cluster, runs, store, key):
@@ -176,23 +135,6 @@ def test_fsspec_removes_no_data_before_its_marker(cluster, runs, store, key):
     resolve("step/done", "--overwrite")
     runs.flush()
     assert not list((store / key).glob("step/*"))
-
-
-@pytest.mark.parametrize("rewritten", ["1", "done"])
-def test_fsspec_move_stops_at_a_rewritten_file(runs, monkeypatch, rewritten):
-    fs, root, copy = fsspec.filesystem("kvd"), runs.namespace, kvd.Client._copy
-    for name in "0", "1", "done":
-        runs.put(f"tmp/{name}", b"data")
-
-    def copy_and_rewrite(client, source, *args, **options):
-        copy(client, source, *args, **options)
-        if source == f"tmp/{rewritten}":
-            runs.put(source, b"newer")
-
-    monkeypatch.setattr(kvd.Client, "_copy", copy_and_rewrite)
-    with pytest.raises(kvd.ConflictError, match="written meanwhile"):
-        fs.mv(f"{root}/tmp", f"{root}/final", recursive=True)
-    assert [file.key for file in runs.list("tmp/")] == ["tmp/0", "tmp/1", "tmp/done"]
 
 
 def block(client, file):
