@@ -242,7 +242,8 @@ def test_thousands_of_tensors(host, remote, key, write):
     assert len({tensor.untyped_storage().data_ptr() for tensor in got.values()}) == len(tensors)
     assert read["Registrations"] < 20  # the agent may also add buffers of its own
     assert read["BouncedBytes"] < size / 20
-    assert (segments(os.getpid()), segments(remote.stats().agent_pid)) == (1, 0)
+    # One segment is mapped twice, since a fork needs a private mapping.
+    assert (segments(os.getpid()), segments(remote.stats().agent_pid)) == (2, 0)
     # Memory that stays registered would grow with each model, unlike the agent's own buffers.
     models = [got, *(load_safetensors(remote, key) for _ in range(4))]
     assert (registered(host) - before) / len(models) < size / 4

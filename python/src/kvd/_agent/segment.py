@@ -10,42 +10,32 @@ Several alternatives were rejected:
   need a copy.
 - Views of one buffer can be misaligned, and each would keep the whole model in memory.
 - A segment for each tensor would take thousands of registrations, and get no huge pages.
-- Mapping tensors privately, or keeping freed segments, can hold a second model's worth of memory.
+- Keeping freed segments can hold a second model's worth of memory.
 """
 
 from __future__ import annotations
 
 import array
 import contextlib
-import ctypes
 import fcntl
 import mmap
 import os
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from .._errors import Error, ExhaustedError, from_failure
-from .buffer import address_of, create_memfd, fork_count, libc_error
+from .buffer import address_of, create_memfd, fork_count
 from .connection import Cancellation, Connection, Fields, Op, Pool, Response, Scope, new_handle
+from .mapping import Mapping, round_up
 from .range_fields import EncodedRange, range_fields
 
 _ALIGNMENT = 64  # that of PyTorch's allocator
 
-# Python lacks the constants for seals if it was built for an old glibc, as conda's is. Its
-# module mmap would keep a descriptor for each mapping, and cannot choose the address.
-_libc = ctypes.CDLL(None, use_errno=True)
+# Python lacks the constants for seals if it was built for an old glibc, as conda's is.
 _F_ADD_SEALS, _F_SEAL_SHRINK = 1033, 2
-_MAP_FIXED = 0x10
-_mmap = _libc.mmap
-_mmap.restype = ctypes.c_void_p
-_mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long)
 
 _allocated: dict[int, Segment] = {}
 """The segments of `allocate` that still have a view, by their handles."""
-
-
-def round_up(number: int, unit: int) -> int:
-    return -(-number // unit) * unit
 
 
 def aligned(size: int) -> int:
@@ -53,10 +43,25 @@ def aligned(size: int) -> int:
     return round_up(size, _ALIGNMENT)
 
 
-def _huge_page_size() -> int:
-    """Return the size of a transparent huge page, such as 512 MiB with pages of 64 KiB."""
-    entries = mmap.PAGESIZE // 8  # of the page table that a huge page replaces
-    return entries * mmap.PAGESIZE
+def merge_neighbors(
+    ranges: Iterable[EncodedRange], starts: Iterable[int]
+) -> tuple[list[EncodedRange], list[int]]:
+    """Return the ranges to request, and their offsets in a segment.
+
+    Ranges that are adjacent both in their value and in memory become one, or the block that they
+    share would be transferred twice, and copied.
+    """
+    merged: list[EncodedRange] = []
+    offsets: list[int] = []
+    for (key, offset, size), start in zip(ranges, starts, strict=True):
+        if merged:
+            last_key, last_offset, last_size = merged[-1]
+            if (key, offset, start) == (last_key, last_offset + last_size, offsets[-1] + last_size):
+                merged[-1] = key, last_offset, last_size + size
+                continue
+        merged.append((key, offset, size))
+        offsets.append(start)
+    return merged, offsets
 
 
 class Segment:
@@ -72,37 +77,32 @@ class Segment:
         self.size = size
         self.handle = new_handle()
         self._mapped_by = weakref.WeakKeyDictionary[Pool, int]()  # the process that has used each
-        try:
-            self._map(round_up(size, mmap.PAGESIZE))
-        except OSError as error:
-            message = f"failed to allocate {size} bytes of shared memory: {error.strerror}"
-            raise ExhaustedError(message) from error
+        with self._allocating():
+            self._fd = create_memfd("kvd-tensor")
+            self._close_fd = weakref.finalize(self, os.close, self._fd)
+            self._close_fd.atexit = False
+            os.ftruncate(self._fd, round_up(size, mmap.PAGESIZE))
+            fcntl.fcntl(self._fd, _F_ADD_SEALS, _F_SEAL_SHRINK)
+            self._mapping = self._map()
+        self.address = self._mapping.address
 
-    def _map(self, size: int) -> None:
-        # The file replaces a part of an anonymous mapping, which unmaps it in the end. That lets
-        # it begin at a huge page, and makes the kernel refuse a size that the host cannot have.
-        huge_page = _huge_page_size()
-        alignment = huge_page if size >= huge_page else mmap.PAGESIZE
-        self._mapping = mmap.mmap(-1, size + alignment, mmap.MAP_PRIVATE)
-        base = address_of(self._mapping)
-        self.address = round_up(base, alignment)
-        self._offset = self.address - base
-        self._fd = create_memfd("kvd-tensor")
-        self._close_fd = weakref.finalize(self, os.close, self._fd)
-        self._close_fd.atexit = False
-        os.ftruncate(self._fd, size)
-        fcntl.fcntl(self._fd, _F_ADD_SEALS, _F_SEAL_SHRINK)
-        access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED
-        if _mmap(self.address, size, access, flags, self._fd, 0) != self.address:
-            raise libc_error()
+    def _map(self) -> Mapping:
+        return Mapping(self._fd, round_up(self.size, mmap.PAGESIZE))
+
+    @contextlib.contextmanager
+    def _allocating(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            message = f"failed to allocate {self.size} bytes of shared memory: {error.strerror}"
+            raise ExhaustedError(message) from error
 
     def view(self, start: int, size: int) -> memoryview:
         """Return a new object that exports a part of the memory.
 
         Tensors and arrays that are made from it keep it alive, so it can have a finalizer.
         """
-        start += self._offset
-        return memoryview(self._mapping)[start : start + size]
+        return self._mapping.view(start, size)
 
     def share(self, pool: Pool) -> int:
         """Return the descriptor for a request of `pool`, whose agent maps it until `close`."""
@@ -153,6 +153,9 @@ class Arena(Segment):
     A free extent can be reserved again. Its pages return to the kernel only once the arena is
     closed, because a device would go on writing to the pages that it has registered.
 
+    The views are private to each process after a fork, like ordinary memory. The views that are
+    taken later come from a new mapping, in which the agent's writes are visible.
+
     One thread may reserve while another takes. Finalizers free extents in any thread, so the arena
     relies on atomic operations instead of a lock.
     """
@@ -162,6 +165,11 @@ class Arena(Segment):
         self._extents: dict[int, int] = {}  # the sizes of those that are not free, by their starts
         self._untaken: set[int] = set()
         self._closed = False
+
+    def _map(self) -> Mapping:
+        mapping = super()._map()
+        mapping.make_private_at_fork(self._fd)
+        return mapping
 
     def reserve(self, sizes: Iterable[int]) -> list[int]:
         """Reserve an extent of each size by first fit, or none at all. Return their starts."""
@@ -180,6 +188,9 @@ class Arena(Segment):
 
     def take(self, start: int, on_free: Callable[[], None] | None = None) -> memoryview:
         """Return the only view of a reserved extent, which is freed along with it."""
+        if self._mapping.is_private:
+            with self._allocating():
+                self._mapping = self._map()
         view = self.view(start, self._extents[start])
         self._untaken.remove(start)
         finalizer = weakref.finalize(view, self._free, self._mapping, start, fork_count(), on_free)
@@ -197,7 +208,7 @@ class Arena(Segment):
             self._discard(mapping, gap)
 
     def _free(
-        self, mapping: mmap.mmap, start: int, forks: int, on_free: Callable[[], None] | None
+        self, mapping: Mapping, start: int, forks: int, on_free: Callable[[], None] | None
     ) -> None:
         if forks != fork_count():
             return  # another process may still have the view
@@ -216,13 +227,13 @@ class Arena(Segment):
             end = start + aligned(size)
         return [*gaps, range(end, self.size)]
 
-    def _discard(self, mapping: mmap.mmap, gap: range) -> None:
+    def _discard(self, mapping: Mapping, gap: range) -> None:
         """Return the whole pages of a gap to the kernel."""
         first = round_up(gap.start, mmap.PAGESIZE)
         length = (gap.stop - first) // mmap.PAGESIZE * mmap.PAGESIZE
         if length > 0:
             with contextlib.suppress(OSError):  # the pages are then freed with the segment
-                mapping.madvise(mmap.MADV_REMOVE, self._offset + first, length)
+                mapping.discard(first, length)
 
 
 def allocate(size: int) -> memoryview:

@@ -35,7 +35,7 @@ from queue import SimpleQueue
 
 from .._agent.connection import Cancellation, Pool, Scope
 from .._agent.ranges import EncodedRange
-from .._agent.segment import Arena, aligned
+from .._agent.segment import Arena, aligned, merge_neighbors
 from .._errors import AgentError
 from .._types import MAX_KEYS
 
@@ -210,29 +210,10 @@ class _Scheduler:
     def _read(self, number: int, arena: Arena) -> None:
         batch = self._batches[number]
         try:
-            ranges, starts = _merge_neighbors(batch)
+            ranges, starts = merge_neighbors(batch.ranges, batch.starts)
             arena.fill_ranges(self._pool, self._scope, ranges, starts, self._cancellation)
             batch.outcome.put(arena)
         except Exception as error:
             batch.outcome.put(error)
         self._requests.remove(number)
         self.wake()
-
-
-def _merge_neighbors(batch: _Batch) -> tuple[list[EncodedRange], list[int]]:
-    """Return the ranges to request, and their offsets in the arena.
-
-    Ranges that are adjacent both in their value and in memory become one, or the block that they
-    share would be transferred twice, and copied.
-    """
-    ranges: list[EncodedRange] = []
-    starts: list[int] = []
-    for (key, offset, size), start in zip(batch.ranges, batch.starts, strict=True):
-        if ranges:
-            last_key, last_offset, last_size = ranges[-1]
-            if (key, offset, start) == (last_key, last_offset + last_size, starts[-1] + last_size):
-                ranges[-1] = key, last_offset, last_size + size
-                continue
-        ranges.append((key, offset, size))
-        starts.append(start)
-    return ranges, starts
