@@ -6,6 +6,16 @@ import pytest
 import kvd
 
 
+class Table:
+    """Like a DataFrame, it has a length, and iterating gives the names of its columns."""
+
+    def __len__(self):
+        return 2
+
+    def __iter__(self):
+        return iter(["label", "score"])
+
+
 def sorting_generator(keys):
     keys.sort()
     for key in keys:
@@ -19,8 +29,10 @@ def sorting_generator(keys):
         (lambda keys: (np.ones((2, 8)), np.ones((2, 3))), kvd.InvalidError),
         (lambda keys: (np.ones((2, 8)), np.ones((2, 8), bool)), kvd.InvalidError),
         (lambda keys: {key.encode() for key in keys}, TypeError),
+        (lambda keys: Table(), TypeError),
+        (lambda keys: bytearray(2), TypeError),
     ],
-    ids=["generator that sorts", "batches of two shapes", "batches of two types", "set"],
+    ids=["sorting generator", "two shapes", "two types", "set", "table", "bytearray"],
 )
 def test_nothing_is_stored(client, key, compute, error):
     with pytest.raises(error):

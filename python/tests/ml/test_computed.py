@@ -179,6 +179,16 @@ def test_device(client, key):
     assert got["tensor"].tolist() == [1, 1]
 
 
+def test_data_frame_is_refused(client, key):
+    import pandas
+
+    keys = [f"{key}/a", f"{key}/b"]
+    frame = pandas.DataFrame({"label": [1, 2], "score": [0.5, 0.25]})
+    with pytest.raises(TypeError, match="not DataFrame"):
+        client.get_or_compute(keys, lambda keys: frame)
+    assert client.get_or_compute(keys, lambda keys: frame["label"]) == [1, 2]
+
+
 def test_tensors_that_cannot_be_encoded(client, key):
     with pytest.raises(kvd.InvalidError, match="dense"):
         client.get_or_compute([key], lambda keys: [torch.eye(2).to_sparse()])

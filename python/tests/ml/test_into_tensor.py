@@ -21,7 +21,7 @@ def test_batch_into_tensor(client, key, dtype):
 
 def test_unsuitable_tensors(client, key):
     client.put(key, b"1234")
-    with pytest.raises(kvd.InvalidError, match="GPUDirect"):
+    with pytest.raises(kvd.InvalidError, match="meta device"):
         client.get_into(key, torch.empty(4, device="meta"))
     with pytest.raises(kvd.InvalidError, match="contiguous"):
         client.get_into(key, torch.empty(4, 4).T)

@@ -171,12 +171,12 @@ def test_publisher_is_killed_between_its_writes(policy):
     example, (trainer, reader) = guide_example("publish"), policy
 
     def publish_and_die():
-        def put_and_die(*arguments, put=kvd.Client.put):
-            put(*arguments)
+        def save_and_die(*arguments, save=kvd.torch.save_safetensors):
+            save(*arguments)
             signal.raise_signal(signal.SIGKILL)
 
         example["publish"](trainer, 1, awkward_model(1))
-        kvd.Client.put = put_and_die
+        kvd.torch.save_safetensors = save_and_die
         example["publish"](trainer, 2, awkward_model(2))
 
     run_ranks(1, publish_and_die, exit_code=-signal.SIGKILL)

@@ -1,12 +1,12 @@
 """What `stream_safetensors` yields, and the memory that it takes."""
 
 import gc
+import itertools
 import os
 import random
 import subprocess
 import sys
 import threading
-import types
 
 import pytest
 import safetensors.torch
@@ -14,11 +14,20 @@ import torch
 
 import kvd
 from cluster import eventually
+from kvd._agent import ring
 from kvd._agent.segment import Arena
 from kvd._errors import AgentError
 from kvd.torch import load_safetensors, stream_safetensors
 from ranks import SEED
-from weights import assert_same, random_tensor, segments, sharded, stream_threads, tensor_memory
+from weights import (
+    assert_same,
+    bytes_of,
+    random_tensor,
+    segments,
+    sharded,
+    stream_threads,
+    tensor_memory,
+)
 
 LARGEST = 256 << 10
 HEADROOM = 64 << 10
@@ -39,6 +48,7 @@ def arenas(s3, monkeypatch, cache):  # s3 must outlast the patches of no_cluster
     if segments(os.getpid()):
         gc.collect()  # frees the tensors of earlier tests
     yield opened
+    ring._rings.clear()
     assert not stream_threads()
     assert segments(os.getpid()) == 0
     eventually(lambda: segments(cache.stats().agent_pid) == 0)
@@ -214,34 +224,6 @@ def test_child_keeps_its_tensor_and_cannot_continue(cache, key, model):
     assert_same(rest, {name: model[name] for name in rest})
 
 
-@pytest.fixture
-def stand_in(monkeypatch):
-    """Makes a copy to "cuda:1" one to private memory, with room for `capacity` more tensors."""
-    gpu = types.SimpleNamespace(capacity=0)
-
-    def to(tensor, device):  # without non_blocking, as a copy must end before its source is reused
-        assert device == torch.device("cuda:1")
-        if not gpu.capacity:
-            raise torch.OutOfMemoryError
-        gpu.capacity -= 1
-        return tensor.clone()
-
-    monkeypatch.setattr(torch.Tensor, "to", to)
-    return gpu
-
-
-def test_load_to_a_stand_in(cache, key, model, arenas, stand_in):
-    stand_in.capacity = len(model)
-    got = load_safetensors(cache, key, device="cuda:1")
-    assert_same(got, model)
-    assert stand_in.capacity == segments(os.getpid()) == 0
-    assert sum(arena.size for arena in arenas) == BOUND
-
-    stand_in.capacity = 9
-    with pytest.raises(torch.OutOfMemoryError):
-        load_safetensors(cache, key, device="cuda:1")
-
-
 def test_load_to_the_meta_device(cache, key, model):
     got = load_safetensors(cache, key, device=torch.device("meta"))
     torch.testing.assert_close(got, {name: tensor.to("meta") for name, tensor in model.items()})
@@ -250,9 +232,35 @@ def test_load_to_the_meta_device(cache, key, model):
 @pytest.mark.hardware
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 @pytest.mark.parametrize("device", [0, "cuda", "cuda:0"])
-def test_load_to_a_gpu(cache, origin, key, model, arenas, device):
+def test_load_to_a_gpu(cache, origin, key, model, device):
     want = {}
     for shard in (origin / key).glob("*.safetensors"):
         want |= safetensors.torch.load_file(shard, device=device)
     torch.testing.assert_close(load_safetensors(cache, key, device=device), want)
-    assert sum(arena.size for arena in arenas) == BOUND
+
+
+def test_tensors_are_private_after_a_fork(cache, key, model):
+    stream = stream_safetensors(cache, key)
+    got = dict(itertools.islice(stream, 9))  # the stream goes on to fill their neighbors
+    loaded = load_safetensors(cache, key)
+    before = [*got.values(), *loaded.values()]
+    want = [tensor.clone() for tensor in before]
+    changed, change = os.pipe()
+    if (child := os.fork()) == 0:
+        try:
+            os.read(changed, 1)
+            is_unchanged = list(map(bytes_of, before)) == list(map(bytes_of, want))
+            for tensor in before:
+                tensor.numpy().fill(1)
+            os._exit(0 if is_unchanged else 1)
+        finally:
+            os._exit(1)
+    for tensor in before[::2]:
+        tensor.zero_()
+    os.write(change, b".")
+    assert os.waitpid(child, 0)[1] == 0
+    assert not any(tensor.any() for tensor in before[::2])
+    assert all(map(torch.equal, before[1::2], want[1::2]))
+    for name, tensor in stream:
+        assert_same({name: tensor}, {name: model[name]})
+        tensor.zero_()

@@ -1,19 +1,22 @@
 """Reads into memory that the caller owns.
 
-The agent writes straight to a segment. Any other memory gets a copy from the agent's buffers.
+The agent writes straight to a segment. Any other memory of the host gets a copy from the agent's
+buffers, and a device gets one from the ring.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from .._base.tensor_bytes import for_writing, is_tensor
+from .._base.tensor_bytes import begin_writing, is_on_device, is_tensor, memory_of
 from .._errors import InvalidError, NotFoundError, from_failure
 from .._types import MAX_KEYS, decode_key, holds_objects
 from .batch import RAISE, Fetcher, batched
 from .connection import SPAN, Op, Pool, Scope
+from .files import Reader
 from .ranges import EncodedRange, RangeFetcher
 from .segment import Segment, find
 
@@ -24,10 +27,11 @@ _BATCH = 128  # keys per request; the agent reads one request while the previous
 _MISSING, _LARGE = object(), object()  # stand for values that are not in a response
 
 
-def writable_bytes(out: Memory) -> memoryview:
-    """Return a flat view of the memory of `out`."""
+def _writable_bytes(out: Memory) -> memoryview:
+    """Return a flat view of the memory of `out`, which is on the host."""
     if is_tensor(out):
-        return for_writing(out)
+        begin_writing(out)
+        return memory_of(out)
     try:
         view = memoryview(out)  # type: ignore[arg-type]  # see Array
     except TypeError:
@@ -39,17 +43,31 @@ def writable_bytes(out: Memory) -> memoryview:
     return view.cast("B") if view.nbytes else memoryview(bytearray())
 
 
+def _device_bytes(out: Any) -> Any:
+    """Return a vector of bytes that shares the memory of a tensor on a device."""
+    import torch
+
+    begin_writing(out)
+    return out.detach().as_strided([out.numel()], [1]).view(torch.uint8)
+
+
 def read_values(
-    pool: Pool, scope: Scope, keys: Iterable[bytes], out: memoryview, default: Any = RAISE
+    pool: Pool, scope: Scope, keys: Iterable[bytes], memory: Memory, default: Any = RAISE
 ) -> list[Any]:
-    """Store the values back to back in `out`, and return their sizes, or `default` for a miss."""
+    """Store the values back to back in `memory`, and return their sizes, or `default`."""
+    if is_on_device(memory):
+        return _DeviceCopier(pool, scope, default).copy(keys, _device_bytes(memory))
+    out = _writable_bytes(memory)
     if found := find(out):
         return _fill_values(pool, scope, keys, *found, len(out), default)
     return _Copier(pool, scope, default).copy(keys, out)
 
 
-def read_ranges(pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], out: memoryview) -> int:
-    """Store the ranges back to back in `out`, and return their total size."""
+def read_ranges(pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], memory: Memory) -> int:
+    """Store the ranges back to back in `memory`, and return their total size."""
+    if is_on_device(memory):
+        return _read_ranges_to_device(pool, scope, ranges, _device_bytes(memory))
+    out = _writable_bytes(memory)
     ranges = _fitting(ranges, len(out))
     end = 0
     if found := find(out):
@@ -64,6 +82,21 @@ def read_ranges(pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], out: m
         for value in values:
             out[end : end + len(value)] = value
             end += len(value)
+    return end
+
+
+def _read_ranges_to_device(
+    pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], out: Any
+) -> int:
+    from .inbound import Read, read_tensors
+
+    reads = []
+    end = 0
+    for key, offset, length in _fitting(ranges, len(out)):
+        target = functools.partial(out.narrow, 0, end, length)
+        reads.append(Read((key, offset, length), out.dtype, target))
+        end += length
+    read_tensors(pool, scope, reads)
     return end
 
 
@@ -111,45 +144,75 @@ class _Copier(Fetcher):
         super().__init__(pool, scope, RAISE if default is RAISE else _MISSING, views=True)
         self._size_of_missing = default
 
-    def copy(self, keys: Iterable[bytes], out: memoryview) -> list[Any]:
+    def copy(self, keys: Iterable[bytes], out: Any) -> list[Any]:
         sizes = []
         for batch, values in self.prefetch(batched(keys, _BATCH), depth=1):
+            run: list[memoryview] = []  # the values that are yet to be stored at the start of out
+            left = len(out)
             for key, value in zip(batch, values, strict=True):
-                size = self._store(key, value, out)
-                if size is None:
-                    sizes.append(self._size_of_missing)
+                if value is _MISSING:
+                    size = None
+                elif value is _LARGE:
+                    out = out[self._store(run, out) :]
+                    run = []
+                    size = self._store_large(key, out)
+                    out = out[size or 0 :]
                 else:
-                    sizes.append(size)
-                    out = out[size:]
+                    size = _fit(key, len(value), left)
+                    run.append(value)
+                left -= size or 0
+                sizes.append(self._size_of_missing if size is None else size)
+            out = out[self._store(run, out) :]
         return sizes
 
     def _stream(self, key: bytes) -> object:
         """Leave a large value to `copy`, which knows where it belongs."""
         return _LARGE
 
-    def _store(self, key: bytes, value: Any, out: memoryview) -> int | None:
+    def _store_large(self, key: bytes, out: Any) -> int | None:
         """Store a value at the start of `out`, and return its size, or None if it is missing."""
-        if value is _MISSING:
-            return None
-        if value is not _LARGE:
-            return _copy(key, value, out)
+
+        def read(reader: Reader) -> int:
+            return self._store_file(reader, out[: _fit(key, reader.size, len(out))])
+
         try:
-            return self._read_whole(key, lambda r: r.readinto(_reserve(key, r.size, out)))
+            return self._read_whole(key, read)
         except NotFoundError:
             if self._default is RAISE:
                 raise
             return None
 
+    def _store(self, values: list[memoryview], out: Any) -> int:
+        """Store values that fit at the start of `out`, and return their total size."""
+        end = 0
+        for value in values:
+            out[end : end + len(value)] = value
+            end += len(value)
+        return end
 
-def _copy(key: bytes, value: memoryview, out: memoryview) -> int:
-    _reserve(key, len(value), out)[:] = value
-    return len(value)
+    def _store_file(self, reader: Reader, out: Any) -> int:
+        return reader.readinto(out)
 
 
-def _reserve(key: bytes, size: int, out: memoryview) -> memoryview:
-    if size > len(out):
-        raise _too_small(key, size, len(out))
-    return out[:size]
+class _DeviceCopier(_Copier):
+    """A `_Copier` whose destination is a vector of bytes on a device."""
+
+    def _store(self, values: list[memoryview], out: Any) -> int:
+        from .inbound import upload
+
+        return upload(values, out)
+
+    def _store_file(self, reader: Reader, out: Any) -> int:
+        from .inbound import upload_file
+
+        return upload_file(reader, out)
+
+
+def _fit(key: bytes, size: int, left: int) -> int:
+    """Return the size of a value, or raise if it exceeds the room that is left."""
+    if size > left:
+        raise _too_small(key, size, left)
+    return size
 
 
 def _too_small(key: bytes, size: int, left: int) -> InvalidError:

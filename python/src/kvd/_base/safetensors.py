@@ -1,4 +1,4 @@
-"""Reads the headers of the format at https://github.com/huggingface/safetensors.
+"""Reads and writes the headers of the format at https://github.com/huggingface/safetensors.
 
 A file has the length of its header in 8 bytes, the header as JSON, and then the tensors without
 gaps. Headers are untrusted.
@@ -44,6 +44,7 @@ METADATA = "__metadata__"
 LENGTH_BYTES = 8
 MAX_JSON_BYTES = 100_000_000  # the limit of the safetensors library
 _MAX_ELEMENTS = 1 << 60
+_ALIGNMENT = 8  # of the first tensor
 
 
 class Stored(NamedTuple):
@@ -54,6 +55,13 @@ class Stored(NamedTuple):
     shape: tuple[int, ...]
     offset: int
     size: int
+
+
+def encode_header(entries: dict[str, Any]) -> bytes:
+    """Return all of a file that precedes its tensors."""
+    text = json.dumps(entries, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % _ALIGNMENT)
+    return len(text).to_bytes(LENGTH_BYTES, "little") + text
 
 
 # The following functions raise ValueError for any bad input.

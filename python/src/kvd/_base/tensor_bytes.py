@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
 from .._errors import InvalidError
 
@@ -17,6 +17,12 @@ if TYPE_CHECKING:
 
 class Tensor(Protocol):
     """A `torch.Tensor`."""
+
+    @property
+    def is_cpu(self) -> bool: ...
+
+    @property
+    def nbytes(self) -> int: ...
 
     def data_ptr(self) -> int: ...
 
@@ -40,24 +46,30 @@ def is_tensor(value: object) -> TypeIs[Tensor]:
     return isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ()))
 
 
+def is_on_device(value: object) -> TypeGuard[Tensor]:
+    """Report whether a value is a tensor whose memory the CPU cannot access."""
+    return is_tensor(value) and not value.is_cpu
+
+
 def for_reading(tensor: Any) -> memoryview:
-    """Return the bytes of a tensor's elements in C order, without a copy if possible."""
+    """Return the bytes of a CPU tensor's elements in C order, without a copy if possible."""
+    check_readable("value", tensor)
     if not tensor.is_cpu:
         raise InvalidError(f"value is on device {tensor.device}; pass value.cpu()")
-    _check_dense("value", tensor)
     if tensor.is_conj() or tensor.is_neg() or not tensor.is_contiguous():
         tensor = tensor.detach().resolve_conj().resolve_neg().contiguous()
     return memory_of(tensor)
 
 
-def for_writing(tensor: Any) -> memoryview:
-    """Return the memory of a tensor, and tell autograd that it changes, as `copy_` does."""
+def check_readable(name: str, tensor: Any) -> None:
+    """Raise `InvalidError` unless a tensor has elements, and wait until they have arrived."""
+    _check_dense(name, tensor)
+    await_copies(tensor)
+
+
+def begin_writing(tensor: Any) -> None:
+    """Check the destination of a read, and tell autograd that it changes, as `copy_` does."""
     torch = sys.modules["torch"]
-    if not tensor.is_cpu:
-        raise InvalidError(
-            f"out is on device {tensor.device}, and kvd does not support GPUDirect; read into a "
-            "tensor created with pin_memory=True and copy that to the device"
-        )
     _check_dense("out", tensor)
     if not tensor.is_contiguous():
         raise InvalidError("out must be contiguous")
@@ -65,8 +77,30 @@ def for_writing(tensor: Any) -> memoryview:
         raise InvalidError("out must not be a conjugated or negated view")
     if tensor.requires_grad and torch.is_grad_enabled():
         raise InvalidError("out requires a gradient, which a read lacks; use torch.no_grad()")
+    await_copies(tensor)
     torch.autograd.graph.increment_version(tensor)
-    return memory_of(tensor)
+
+
+def await_copies(tensor: Any) -> None:
+    """If a tensor is pinned, wait for the GPUs, which may still be copying to or from it.
+
+    For example, the result of `.to("cpu", non_blocking=True)` is pinned, and has arbitrary contents
+    until its copy has ended. Nothing tells which stream has that copy.
+    """
+    torch = sys.modules["torch"]
+    if torch.cuda.is_initialized() and tensor.is_cpu and tensor.is_pinned():
+        for index in range(torch.cuda.device_count()):
+            # Waiting for an unused GPU would create a context there, which takes its memory.
+            if torch._C._cuda_hasPrimaryContext(index):
+                torch.cuda.synchronize(index)
+
+
+def is_plain(tensor: Any) -> bool:
+    """Report whether a tensor is dense, and has its elements in its own storage."""
+    torch = sys.modules["torch"]
+    if type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
+        return False
+    return tensor.layout == torch.strided and not tensor.is_nested and not tensor.is_quantized
 
 
 def _check_dense(name: str, tensor: Any) -> None:
@@ -77,8 +111,10 @@ def _check_dense(name: str, tensor: Any) -> None:
             f"{name} is a {type(tensor).__name__}, whose elements are not in its own memory; pass "
             "a plain tensor, and use torch.distributed.checkpoint for sharded ones"
         )
-    if tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
+    if not is_plain(tensor):
         raise InvalidError(f"{name} must be a dense tensor, not a sparse, nested or quantized one")
+    if tensor.is_meta:
+        raise InvalidError(f"{name} is on the meta device, which has no memory")
     extent = elements = tensor.numel()
     if not tensor.is_contiguous():
         dimensions = zip(tensor.shape, tensor.stride(), strict=True)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from .._agent.batch import RAISE, Fetcher, batched
 from .._agent.connection import Connection, Op
 from .._agent.files import describe
-from .._agent.into import read_ranges, read_values, writable_bytes
+from .._agent.into import read_ranges, read_values
 from .._agent.ranges import Range, RangeFetcher, encode_ranges
 from .._base.log import log
 from .._errors import AgentError, InvalidError
@@ -139,19 +139,20 @@ class Reads(BaseClient):
         Args:
             keys: The keys to read. As with `get_many`, the result is not a snapshot.
             out: Contiguous, writable memory of any shape and element type. It can be a buffer such
-                as a `bytearray` or NumPy array, or a PyTorch tensor on the CPU, which may be
-                pinned. Autograd treats the read as an in-place change, like `copy_`.
+                as a `bytearray` or NumPy array, or a PyTorch tensor on any device. Autograd treats
+                the read as an in-place change, like `copy_`. A read into a GPU follows the work on
+                the current stream, and a read into pinned memory first waits for the GPUs.
             default: What to return in place of the size of a key that does not exist. A missing key
                 takes no room in `out`, so the next value directly follows the previous value.
             consistency: The guarantee of the reads.
 
         Raises:
             NotFoundError: A key does not exist and no `default` is given.
-            InvalidError: `out` is too small, is not contiguous, is on a GPU, is not a plain, dense
-                tensor, or requires a gradient outside `torch.no_grad`.
+            InvalidError: `out` is too small, is not contiguous, is not a plain, dense tensor, or
+                requires a gradient outside `torch.no_grad`.
         """
         scope = self._scope_for(consistency)
-        return read_values(self._pool, scope, encode_keys(keys), writable_bytes(out), default)
+        return read_values(self._pool, scope, encode_keys(keys), out, default)
 
     def get_ranges(
         self, ranges: Iterable[Range], *, consistency: Consistency | None = None
@@ -182,7 +183,7 @@ class Reads(BaseClient):
         Return the total size of the ranges in bytes. See `get_many_into` for what `out` can be.
         """
         scope = self._scope_for(consistency)
-        return read_ranges(self._pool, scope, encode_ranges(ranges), writable_bytes(out))
+        return read_ranges(self._pool, scope, encode_ranges(ranges), out)
 
     def prefetch(
         self,

@@ -10,22 +10,25 @@ from __future__ import annotations
 import array
 import contextlib
 import copy
-import itertools
 import multiprocessing
 import os
 import struct
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NoReturn, TypeVar
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from .._agent import uploads
 from .._agent.batch import MAX_BUFFER, batched
 from .._agent.connection import Connection, HungError, Op, Pool, Response, Scope
 from .._base.exit import on_normal_exit
-from .._base.log import counted, log
+from .._base.log import log
 from .._errors import AgentError, Error, ExhaustedError, InvalidError, UnavailableError
 from .._types import decode_key
-from .encoding import decode, encode
+from .encoding import Draft, decode, encode
+from .results import compute_values
+
+if TYPE_CHECKING:
+    from .placement import Placement
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -163,16 +166,19 @@ class ComputeCache:
         device: Any,
     ) -> list[Any]:
         values: dict[bytes, Any] = dict.fromkeys(encoded_keys)  # None is never a value
+        placement = None if device == "cpu" else _placement_for(device)
         call = _Call(self)
         try:
-            if call.look_up(values, scope, device) < len(values):
+            if call.look_up(values, scope, placement) < len(values):
                 # Of two equal keys, such as "a" and b"a", `compute` gets the first.
                 given = dict(zip(reversed(encoded_keys), reversed(keys), strict=True))
                 missing = [key for key, value in values.items() if value is None]
-                computed = _compute_values(compute, [given[key] for key in missing])
-                pairs = _encode_all(missing, computed)
+                computed, is_transient = compute_values(compute, [given[key] for key in missing])
+                pairs, known = _encode_all(missing, computed, is_transient, placement)
                 for key, data in pairs:
-                    values[key] = decode(key, data, device)
+                    values[key] = decode(key, data, placement, known.get(key))
+                if placement:
+                    placement.flush()
                 call.store(pairs, scope)
         finally:
             call.end()
@@ -302,7 +308,7 @@ class _Call:
             if unflushed:
                 uploads.add(self._cache._pool, unflushed)
 
-    def look_up(self, values: dict[bytes, Any], scope: Scope, device: Any) -> int:
+    def look_up(self, values: dict[bytes, Any], scope: Scope, placement: Placement | None) -> int:
         """Set the value of each key that the cache has, and return the number of these keys."""
         hits = 0
         keys = list(values)
@@ -317,10 +323,12 @@ class _Call:
             too_large = {}
             for key, (start, end) in zip(batch, _SPAN.iter_unpack(body), strict=True):
                 if start >= 0:
-                    values[key] = decode(key, memory[start:end], device)
+                    values[key] = decode(key, memory[start:end], placement)
                     hits += 1
                 elif start == _TOO_LARGE:
                     too_large[key] = end
+            if placement:
+                placement.flush()  # before the next request overwrites the memory
             if too_large:
                 requests += self._make_room(too_large, len(memory))
         return hits
@@ -370,49 +378,39 @@ def _size_of(pair: _Pair) -> int:
     return len(pair[1])
 
 
-def _compute_values(
-    compute: Callable[[list[K]], Iterable[object]], keys: list[K]
-) -> Iterator[object]:
-    """Yield the results of a user's function, or raise if they may not match the keys."""
-    argument = keys.copy()
-    values = compute(argument)
-    is_unordered = isinstance(values, Mapping | set | frozenset)
-    if is_unordered or isinstance(values, bytes | str) or not isinstance(values, Iterable):
-        raise TypeError(
-            f"compute must return one value for each key, as a list, not {type(values).__name__}"
-        )
-    if isinstance(values, tuple) and _are_batches(values, len(keys)):
-        raise InvalidError(
-            "compute returned a tuple of different arrays that each have a row for every key; "
-            "return a list with one value for each key, such as a dictionary of that key's rows"
-        )
-    yield from values
-    if argument != keys:  # a generator can change the list until it ends
-        raise InvalidError(
-            "compute has changed its list of keys; return the values in the given order"
-        )
+def _placement_for(device: Any) -> Placement | None:
+    from . import placement
+
+    return placement.for_device(device)
 
 
-def _are_batches(items: tuple[Any, ...], rows: int) -> bool:
-    """Report whether a tuple is like `(embeddings, mask)`, and not like the rows of one array."""
-    if not all(tuple(getattr(item, "shape", ()))[:1] == (rows,) for item in items):
-        return False
-    kinds = {(type(item), tuple(item.shape), getattr(item, "dtype", None)) for item in items}
-    return len(kinds) > 1
+def _encode_all(
+    keys: list[bytes], values: Iterable[object], is_transient: bool, placement: Placement | None
+) -> tuple[list[_Pair], dict[bytes, dict[int, Any]]]:
+    """Pair the keys with the encoded results of `compute`.
 
-
-def _encode_all(keys: list[bytes], values: Iterable[object]) -> list[_Pair]:
-    """Pair the keys with the encoded results of `compute`."""
-    remaining = iter(values)
-    pairs = []
+    Also return the members of each key's value that are on the caller's device already.
+    """
+    files: dict[bytes, Any] = {}
+    drafts: dict[bytes, Draft] = {}
     # Each value is encoded before the next is taken, because a generator may reuse its buffer.
-    for key, value in zip(keys, remaining, strict=False):
+    for index, value in enumerate(values):
+        key = keys[index]
         try:
-            pairs.append((key, encode(value)))
+            files[key] = file = encode(value, is_transient)
         except (TypeError, InvalidError) as error:
             raise type(error)(f"encode the value of {decode_key(key)!r:.200}: {error}") from None
-    has_surplus = bool(list(itertools.islice(remaining, 1)))
-    if has_surplus or len(pairs) < len(keys):
-        returned = "more values" if has_surplus else counted(len(pairs), "value")
-        raise InvalidError(f"compute got {counted(len(keys), 'key')}, but returned {returned}")
-    return pairs
+        if isinstance(file, Draft):
+            drafts[key] = file
+    known: dict[bytes, dict[int, Any]] = {}
+    if drafts:
+        from .placement import fetch
+
+        places = [(key, index) for key, draft in drafts.items() for index in draft.on_devices()]
+        fetched = fetch([drafts[key].members[index] for key, index in places], placement)
+        for (key, index), (data, tensor) in zip(places, fetched, strict=True):
+            drafts[key].members[index] = data
+            if tensor is not None:
+                known.setdefault(key, {})[index] = tensor
+        files |= {key: draft.join() for key, draft in drafts.items()}
+    return list(files.items()), known

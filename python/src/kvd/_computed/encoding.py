@@ -27,19 +27,30 @@ import math
 import struct
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .._base.compat import COMPUTED_VALUE
-from .._base.safetensors import DTYPES, LENGTH_BYTES, MAX_JSON_BYTES, METADATA, Stored, parse_header
-from .._base.tensor_bytes import for_reading, is_tensor
+from .._base.safetensors import (
+    DTYPES,
+    LENGTH_BYTES,
+    MAX_JSON_BYTES,
+    METADATA,
+    Stored,
+    encode_header,
+    parse_header,
+)
+from .._base.tensor_bytes import check_readable, for_reading, is_tensor
 from .._errors import FormatError, InvalidError
 from .._types import decode_key, encode_value
+
+if TYPE_CHECKING:
+    from .placement import Placement
 
 _FORMAT, _TYPES = "kvd.format", "kvd.types"
 _BYTES, _ARRAY, _TENSOR, _STR = "bytes", "ndarray", "tensor", "str"
 _FORMAT_1_TYPES = _BYTES, _ARRAY, _TENSOR
 _ONLY_NAME = "value"
-_ALIGNMENT = 8
+_BUFFERS = bytes, memoryview
 _CACHED_HEADERS = 1024
 _MAX_CACHED_HEADER = 4096  # in bytes
 
@@ -66,25 +77,51 @@ _NUMPY_DTYPES = {
 # A member is a value that is not a dictionary, or one member of a dictionary. Its kind consists of
 # its Python type, and of the type and shape of its elements.
 _Kind = tuple[str, str, tuple[int, ...]]
-_Member = tuple[_Kind, bytes | memoryview]
-_Decoder = Callable[[memoryview, Any], Any]  # takes a member's bytes and the device
+_Member = tuple[_Kind, Any]  # with its bytes, or with a tensor that is on a device
+_Decoder = Callable[[memoryview, Any], Any]  # takes a member's bytes and the `Placement`, if any
 
 
-def encode(value: object) -> bytes:
-    """Return a copy of `value` as a safetensors file.
+class Draft(NamedTuple):
+    """A value that cannot be encoded until some of its tensors have been fetched from a device."""
+
+    header: bytes
+    order: list[int]  # of the members in the file
+    members: list[Any]  # the bytes of each, or its tensor
+
+    def on_devices(self) -> list[int]:
+        """Return the indexes of the members that are still tensors."""
+        return [i for i, member in enumerate(self.members) if not isinstance(member, _BUFFERS)]
+
+    def join(self) -> bytes:
+        return b"".join([self.header, *(self.members[index] for index in self.order)])
+
+
+def encode(value: object, is_transient: bool = False) -> bytes | Draft:
+    """Return a copy of `value` as a safetensors file, or a draft if it has tensors on a device.
+
+    A draft refers to those tensors, unless `is_transient` says that they may change.
 
     Raises:
         TypeError: The value, or the type of its elements, is not supported.
         InvalidError: A tensor is not a plain, dense one, or an integer exceeds 64 bits.
     """
-    if not isinstance(value, Mapping):
+    if isinstance(value, Mapping):
+        names = tuple(map(_check_name, value))
+        members = list(map(_to_member, value.values()))
+        header, order = _encode_header(names, tuple(kind for kind, _ in members))
+        parts = [data for _, data in members]
+    else:
         kind, data = _to_member(value)
-        header, _ = _encode_header(None, (kind,))
-        return header + data
-    names = tuple(map(_check_name, value))
-    members = list(map(_to_member, value.values()))
-    header, order = _encode_header(names, tuple(kind for kind, _ in members))
-    return b"".join([header, *(members[index][1] for index in order)])
+        header, order = _encode_header(None, (kind,))
+        if isinstance(data, _BUFFERS):
+            return header + data
+        parts = [data]
+    draft = Draft(header, order, parts)
+    if not draft.on_devices():
+        return draft.join()
+    if is_transient:
+        parts[:] = [bytes(part) if isinstance(part, _BUFFERS) else part.clone() for part in parts]
+    return draft
 
 
 @functools.lru_cache(_CACHED_HEADERS)
@@ -108,9 +145,7 @@ def _encode_header(
         name = _ONLY_NAME if names is None else names[index]
         header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [offset, end]}
         offset = end
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % _ALIGNMENT)
-    return len(text).to_bytes(LENGTH_BYTES, "little") + text, order
+    return encode_header(header), order
 
 
 def _check_name(name: object) -> str:
@@ -166,7 +201,11 @@ def _name_of_torch_dtype(dtype: Any) -> str:
 
 def _tensor_to_member(tensor: Any) -> _Member:
     dtype = _name_of_torch_dtype(tensor.dtype)
-    data = for_reading(tensor if tensor.is_cpu else tensor.detach().cpu())
+    if tensor.is_cpu:
+        data = for_reading(tensor)
+    else:
+        check_readable("value", tensor)
+        data = tensor.detach()
     return (_TENSOR, dtype, tuple(tensor.shape)), data
 
 
@@ -199,10 +238,16 @@ class _UnsupportedFormatError(Exception):
     """Carries the version of a file's encoding."""
 
 
-def decode(key: bytes, data: bytes | memoryview, device: Any) -> Any:
+def decode(
+    key: bytes,
+    data: bytes | memoryview,
+    placement: Placement | None = None,
+    known: Mapping[int, Any] | None = None,
+) -> Any:
     """Return the value that `encode` has stored in `data`, with which it shares no memory.
 
-    Tensors are on `device`. The key is only for messages.
+    Tensors are on the CPU, unless they are added to a `placement`. The members in `known`, by
+    their index, are taken from there. The key is only for messages.
 
     Raises:
         FormatError: `encode` cannot have returned the data.
@@ -215,10 +260,16 @@ def decode(key: bytes, data: bytes | memoryview, device: Any) -> Any:
             raise ValueError("it is not a safetensors file")
         parse = _cached_layout if length <= _MAX_CACHED_HEADER else _parse_layout
         names, members = parse(file[LENGTH_BYTES : LENGTH_BYTES + length].tobytes(), len(file))
+        if known:
+            values = [
+                known[index] if index in known else decoder(file[span], placement)
+                for index, (span, decoder) in enumerate(members)
+            ]
+            return values[0] if names is None else dict(zip(names, values, strict=True))
         if names is None:
             span, decoder = members[0]
-            return decoder(file[span], device)
-        values = [decoder(file[span], device) for span, decoder in members]
+            return decoder(file[span], placement)
+        values = [decoder(file[span], placement) for span, decoder in members]
         return dict(zip(names, values, strict=True))
     except (ValueError, _UnsupportedFormatError) as error:
         name = f"the value of {decode_key(key)!r:.200}"
@@ -277,10 +328,10 @@ def _decoder_for(type_: object, stored: Stored) -> _Decoder:
     raise ValueError(f"the type {type_!r:.200} cannot have {stored.dtype} elements in its shape")
 
 
-def _decode_booleans(decoder: _Decoder, data: memoryview, device: Any) -> Any:
+def _decode_booleans(decoder: _Decoder, data: memoryview, placement: Placement | None) -> Any:
     if data.tobytes().translate(None, b"\0\1"):
         raise ValueError("it has a boolean that is neither 0 nor 1")
-    return decoder(data, device)
+    return decoder(data, placement)
 
 
 def _array_decoder(name: str, shape: tuple[int, ...]) -> _Decoder:
@@ -299,10 +350,12 @@ def _tensor_decoder(name: str, stored: Stored) -> _Decoder:
     sizes = stored.shape or [()]  # PyTorch parses separate arguments faster than a tuple
     memory_at: Any = (ctypes.c_char * stored.size).from_address
 
-    def decode_tensor(data: memoryview, device: Any) -> Any:
+    def decode_tensor(data: memoryview, placement: Placement | None) -> Any:
+        if placement:
+            return placement.add(data, dtype, stored.shape)
         tensor = torch.empty(*sizes, dtype=dtype, device=cpu)
         if data:
             memory_at(tensor.data_ptr()).raw = data
-        return tensor if device == "cpu" else tensor.to(device)
+        return tensor
 
     return decode_tensor

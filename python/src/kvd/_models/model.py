@@ -18,10 +18,10 @@ from .._client import Client
 from .._errors import ChangedError, FormatError, InvalidError, NotFoundError, UnknownRevisionError
 from .._types import Info, decode_key, encode_consistency
 
-_SUFFIX = ".safetensors"
+SUFFIX = ".safetensors"
 _INDEX_SUFFIX = ".safetensors.index.json"
 ACCEPTED_NAMES = (
-    f"a model is a *{_SUFFIX} file, the *.json index of such files, or a directory that has either"
+    f"a model is a *{SUFFIX} file, the *.json index of such files, or a directory that has either"
 )
 # Transformers and Diffusers have put a variant, such as "fp16", in several places of these names.
 _INDEX_NAME = re.compile(r"\.safetensors(\.[^/]+)?\.index(\.[^/]+)?\.json$")
@@ -33,7 +33,7 @@ _PICKLED_MODEL = "pytorch_model"  # how Transformers begins the names of weights
 
 
 def _is_file(path: str) -> bool:
-    return path.endswith((_SUFFIX, ".json"))
+    return path.endswith((SUFFIX, ".json"))
 
 
 def split_url(url: str) -> tuple[str, str]:
@@ -60,7 +60,7 @@ class Model:
         self._prefix = f"{directory}/" if directory else ""
         if revision is not None:
             client = client.at(revision, prefix=self._prefix)
-        elif client.origin and not client.revision and not path.endswith(_SUFFIX):
+        elif client.origin and not client.revision and not path.endswith(SUFFIX):
             try:
                 client = client.at(prefix=self._prefix)
             except UnknownRevisionError:  # a prefix without objects has no revision
@@ -82,7 +82,7 @@ class Model:
 
         It reads only the headers of their shards, unless the index omits one of the names.
         """
-        if self._key.endswith(_SUFFIX):
+        if self._key.endswith(SUFFIX):
             return self._select(self._read_headers([self._key])[self._key], names)
         index = self._read_index(self._key)
         names = None if names is None else list(names)
@@ -116,11 +116,11 @@ class Model:
         entries = self.client.list(self._prefix, delimiter="/")
         keys = [info.key for info in entries if not is_hidden(info.key, self._prefix)]
         indexes = [key for key in keys if _INDEX_NAME.search(key)]
-        files = [key for key in keys if key.endswith(_SUFFIX)]
+        files = [key for key in keys if key.endswith(SUFFIX)]
         directory = self.url_of(self._prefix)
         if not indexes and not files:
             raise NotFoundError(
-                f"{directory} is not a directory with a *{_SUFFIX} or *{_INDEX_SUFFIX} file"
+                f"{directory} is not a directory with a *{SUFFIX} or *{_INDEX_SUFFIX} file"
             )
         indexed = {shard for index in indexes for shard in self._read_index(index).values()}
         unindexed = [key for key in files if key not in indexed]

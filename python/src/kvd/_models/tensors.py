@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import socket
 import zlib
@@ -12,6 +13,8 @@ from typing import NamedTuple
 
 import torch
 
+from .._agent import devices
+from .._agent.inbound import Read, read_blocks, read_tensors
 from .._agent.segment import allocate
 from .._base.safetensors import DTYPES, Stored
 from .._client import Client
@@ -35,6 +38,8 @@ def empty(shape: int | Sequence[int], dtype: torch.dtype | None = None) -> torch
     any contiguous view of the tensor. A client's first read into the tensor registers its memory,
     and the memory stays registered until the tensor is freed or the client is closed. To pay for
     the registration only once, allocate one tensor and read into it many times.
+
+    `Client.put` and `Writer.write` likewise take the tensor's bytes without a copy in Python.
 
     The tensor is in shared memory, but not in /dev/shm, and forked children share it with their
     parent. It stays valid without a client or kvd's agent process, and is freed together with its
@@ -70,18 +75,19 @@ def load_safetensors(
 ) -> dict[str, torch.Tensor]:
     """Return the tensors of a model by name, as `safetensors.torch.load_file` does.
 
-    On the CPU, the tensors are read directly into shared memory, which is not in /dev/shm, and
-    forked children share the tensors with their parent. Each tensor is aligned to 64 bytes and has
-    its own storage. No tensor stays registered with an RDMA device or keeps a file open. The memory
+    On the CPU, the tensors are read directly into shared memory, which is not in /dev/shm. Each
+    tensor is aligned to 64 bytes, has its own storage, and is private to each process after a
+    fork. No tensor stays registered with an RDMA device or keeps a file open. The memory
     counts toward a container's limit, and `resize_` cannot enlarge a tensor.
 
     A tensor's memory is freed together with its last view. However, if the process has forked since
     the load, the memory is freed only once the neighboring tensors in the same block of shared
-    memory have been freed too. Such a block is about 1 GiB larger than the largest tensor.
+    memory have been freed too. Such a block is about 1 GiB larger than the largest tensor. The
+    pages that a process changes after a fork take additional memory.
 
-    For another device, each tensor is copied to the device while the next tensors are being read,
-    so the host needs only as much memory as for `stream_safetensors`. This path has not been run on
-    a GPU.
+    For another device, the tensors pass through the process's 128 MiB of pinned memory, and are
+    copied on the current stream while the next ones are being read. The call takes no other memory
+    of the host or the device.
 
     All files are read at one version of the model. Only the 32 KiB blocks that hold the headers and
     the chosen rows are transferred. To load a single file, the caller needs no permission to list
@@ -122,8 +128,9 @@ def load_safetensors(
         if device.type == "cpu":
             tensors = dict(_read(model, rotated, _CPU_LOAD_HEADROOM))
         else:
-            with contextlib.closing(_read(model, rotated, _headroom(parts))) as stream:
-                tensors = {name: tensor.to(device) for name, tensor in stream}
+            tensors = {}
+            reads = _device_reads(rotated, devices.find(device), tensors)
+            read_tensors(model.client._pool, model.client._scope, reads)
     return {part.name: tensors[part.name] for part in parts}
 
 
@@ -131,13 +138,14 @@ def stream_safetensors(
     url: str | Client,
     path: str = "",
     *,
+    device: str | int | torch.device = "cpu",
     names: Iterable[str] | None = None,
     rows: Mapping[str, slice] | None = None,
     revision: str | os.PathLike[str] | None = None,
 ) -> Generator[tuple[str, torch.Tensor], None, None]:
     """Yield `(name, tensor)` for each tensor of a model, while the next tensors are being read.
 
-    The arguments, the CPU tensors and the errors are the same as for `load_safetensors`, but
+    The arguments, the tensors and the errors are the same as for `load_safetensors`, but
     nothing is read or raised until the iteration begins. The tensors are yielded in the order in
     which they are stored in the files, whatever the order of `names` is, so all ranks get the same
     order. All yielded tensors belong to one version of the model.
@@ -145,15 +153,18 @@ def stream_safetensors(
     A tensor stays valid as long as the tensor or any view of it is referenced, even after the
     stream ends. Once the last reference is gone, the tensor's memory is reused. For example,
     keeping only the address from `data_ptr` does not keep the data valid. Apart from the tensors
-    that the caller keeps, a stream reads into at most twice the size of its largest tensor plus 192
-    MiB.
+    that the caller keeps, a stream to the CPU reads into at most twice the size of its largest
+    tensor plus 192 MiB. On a device, it holds at most its largest tensor and 8 MiB.
 
     Closing or dropping the generator cancels its reads and frees the stream's memory, and so does
     an error. A forked child keeps the tensors that it inherits, but cannot continue the iteration.
     """
     with _open_model(url, path, revision) as model:
         parts = _select(model, names, rows or {})
-        yield from _read(model, sorted(parts), _headroom(parts))
+        if torch.device(device).type == "cpu":
+            yield from _read(model, sorted(parts), _headroom(parts))
+        else:
+            yield from _stream_to_device(model, sorted(parts), devices.find(torch.device(device)))
 
 
 @contextlib.contextmanager
@@ -256,6 +267,36 @@ def _read(
                 yield part.name, _as_tensor(next(views), part.dtype, part.shape)
             else:
                 yield part.name, torch.empty(part.shape, dtype=part.dtype, device="cpu")
+
+
+def _device_reads(
+    parts: list[_Part], device: devices.Device, tensors: dict[str, torch.Tensor]
+) -> list[Read]:
+    """Return reads that each add a new tensor to `tensors`."""
+    return [
+        Read(
+            (part.key, part.offset, part.size),
+            part.dtype,
+            functools.partial(device.empty, part.shape, part.dtype),
+            functools.partial(tensors.__setitem__, part.name),
+        )
+        for part in parts
+    ]
+
+
+def _stream_to_device(
+    model: Model, parts: list[_Part], device: devices.Device
+) -> Iterator[tuple[str, torch.Tensor]]:
+    keys = {part.name: part.key for part in parts}
+    complete: dict[str, torch.Tensor] = {}
+    reads = _device_reads(parts, device, complete)
+    with contextlib.closing(read_blocks(model.client._pool, model.client._scope, reads)) as blocks:
+        for _ in blocks:
+            if complete:
+                model.check_unchanged({keys[name] for name in complete})
+                device.record().synchronize()  # the caller may go on with another stream
+            for name in list(complete):
+                yield name, complete.pop(name)
 
 
 def _host_id() -> bytes:
