@@ -27,6 +27,7 @@ LAYERS = {
     "_loader": COMMON | {"_agent", "_client", "_datasets"},
     "_frameworks": COMMON | {"_loader"},
     "_models": COMMON | {"_agent", "_client"},
+    "_checkpoints": COMMON | {"_agent", "_client", "_datasets"},
     "_fsspec": COMMON | {"_agent", "_client"},
 }
 

@@ -5,7 +5,6 @@ import multiprocessing
 import os
 import signal
 
-import fsspec
 import pytest
 import torch
 import torch.distributed as dist
@@ -51,16 +50,6 @@ def test_killed_save_leaves_the_previous_file(writable_s3, key, tied):
         assert_same(torch.load(file), awkward_model(1, tied).state_dict())
 
 
-@pytest.fixture
-def directory(origin, key, monkeypatch):
-    """A job's directory, which fsspec may write to."""
-    directory = origin / key / "run"
-    environment, settings = {"FSSPEC_KVD_WRITABLE": f"file://{directory}"}, {}
-    fsspec.config.set_conf_env(settings, environment)
-    monkeypatch.setitem(fsspec.config.conf, "kvd", settings["kvd"])
-    return directory
-
-
 def batches(count):
     generator = torch.Generator().manual_seed(dist.get_rank())
     return [torch.rand(1, 7, generator=generator).bfloat16() for _ in range(count)]
@@ -84,35 +73,40 @@ def assert_saved(source, step, tied=True):
     torch.testing.assert_close(moments["state"], want_moments["state"], rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("tied", [True, False])
-def test_async_save(directory, tied):
-    url = f"kvd://file://{directory}"
+def run_guide(directory, loader, tied=True):
+    model, optimizer = new_job(tied=tied)
+    url = {"s3://my-bucket/runs/run-42": f"file://{directory}"}
+    example("checkpoints", replace=url, model=model, optimizer=optimizer, loader=loader)
 
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_checkpoints(origin, key, tied):
     def save_and_compare():
-        example("async_save")["train"](*new_job(tied=tied), batches(200), url)
-        assert_saved(url, 100, tied)  # training went on during this save
-        assert_saved(directory, 200, tied)  # the origin has it, because the example flushes
+        run_guide(origin / key, batches(200), tied)
+        dist.barrier()
+        assert_saved(origin / key, 100, tied)  # training went on during this save
+        assert_saved(origin / key, 200, tied)  # the origin has it, because the block has ended
 
     run_ranks(2, save_and_compare)
 
 
-def test_killed_async_save_has_no_completion_marker(directory):
-    url = f"kvd://file://{directory}"
-
+def test_killed_save_has_no_completion_marker(origin, key):
     def die_in_second_save():
-        def async_save(state, storage_writer, save=dcp.async_save, **options):
-            if storage_writer.checkpoint_id.endswith("step-200"):
+        def save(checkpoints, step, state, save=kvd.torch.Checkpoints.save):
+            checkpoints.wait()
+            if step == 200:
                 die_after_next_write()
-            return save(state, storage_writer=storage_writer, **options)
+            save(checkpoints, step, state)
 
-        dcp.async_save = async_save
-        example("async_save")["train"](*new_job(), batches(200), url)
+        kvd.torch.Checkpoints.save = save
+        run_guide(origin / key, batches(200))
 
     run_ranks(1, die_in_second_save, exit_code=-signal.SIGKILL)
-    with kvd.Client(f"file://{directory}") as run:
+    with kvd.Client(f"file://{origin / key}", writable=True) as run:
         markers = [info.key for info in run.list() if info.key.endswith(".metadata")]
+        run.flush()
     assert markers == ["step-100/.metadata"]
-    run_ranks(1, assert_saved, url, 100)
+    run_ranks(1, assert_saved, origin / key, 100)
 
 
 @pytest.mark.parametrize("workers", [0, 1])
@@ -136,14 +130,14 @@ def test_preempted_job_resumes_to_the_same_weights(writable_s3, key, workers):
         model, optimizer = new_job()
         if dist.get_rank() == 1:  # it has received a batch, but has not learned from it
             optimizer.register_step_pre_hook(terminate)
-        recipe = example("preemption", run=run, model=model, optimizer=optimizer)
+        state = {"model": model, "optimizer": optimizer}
+        recipe = example("preemption", checkpoints=kvd.torch.Checkpoints(run), state=state, step=1)
         with pytest.raises(SystemExit):
             train(model, optimizer, recipe["preemptible"](new_loader()))
 
         loader, (model, optimizer) = new_loader(), new_job(1)
-        with run.open("checkpoint.pt") as file:
-            for owner, state in zip((loader, model, optimizer), torch.load(file), strict=True):
-                owner.load_state_dict(state)
+        state = {"model": model, "optimizer": optimizer, "loader": loader}
+        assert kvd.torch.Checkpoints(run).restore(state) == 1
         train(model, optimizer, loader)
         assert_same(model.state_dict(), stock.state_dict())
 

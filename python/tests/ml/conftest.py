@@ -1,0 +1,13 @@
+import pytest
+
+from kvd._agent import ring
+from kvd._checkpoints import stage
+from stand_in import device, small_ring, stand_in  # noqa: F401 (these are fixtures)
+
+
+@pytest.fixture(autouse=True)
+def free_pinned_memory():
+    """Keep the process's ring and stage from the later tests, some of which count segments."""
+    yield
+    ring._rings.clear()
+    stage._cache.forget()

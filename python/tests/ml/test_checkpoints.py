@@ -1,0 +1,230 @@
+"""`kvd.torch.Checkpoints`."""
+
+import logging
+import subprocess
+import sys
+import textwrap
+import threading
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.nn.parallel import DistributedDataParallel
+
+import kvd.torch
+from kvd._agent.files import Writer
+from kvd._checkpoints import directory, memory, stage
+from kvd._checkpoints.steps import MARK
+from kvd.torch import Checkpoints
+from ranks import gather, run_ranks
+from stand_in import needs_gpu
+from weights import assert_same, awkward_model
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is .*single process")
+
+
+@pytest.fixture
+def run(writable_s3, key):
+    with kvd.Client(f"s3://writable/{key}", writable=True) as client:
+        yield client
+
+
+def new_state(seed=0, device="cpu"):
+    model = awkward_model(seed, dtype=torch.float32).to(device)
+    model.register_parameter("unused", torch.nn.Parameter(torch.rand(2, device=device)))
+    head = torch.nn.Linear(1, 1, device=device)
+    optimizer = torch.optim.AdamW([*model.parameters(), *head.parameters()], 0.01)
+    scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 5])
+    samples = list(torch.rand(16, 7, generator=torch.Generator().manual_seed(0)))
+    loader = kvd.torch.DataLoader(samples, 2, shuffle=True)
+    state = {"model": model, "head": head, "optimizer": optimizer, "scheduler": scheduler}
+    return state | {"loader": loader, "losses": []}
+
+
+def train(state, checkpoints=None, save_at=(), step=0):
+    for batch in state["loader"]:
+        loss = state["head"](state["model"](batch.to(state["head"].weight.device))).mean()
+        loss.backward()
+        state["optimizer"].step()
+        state["scheduler"].step()
+        state["losses"].append(loss.item())
+        step += 1
+        if step in save_at:
+            checkpoints.save(step, state)  # while the parameters still have gradients
+        state["optimizer"].zero_grad()
+
+
+def steps_of(run):
+    return sorted(int(info.key[5:-1]) for info in run.list("step-", delimiter="/"))
+
+
+@pytest.mark.parametrize("name", ["cpu", pytest.param("cuda", marks=needs_gpu)])
+@pytest.mark.parametrize("step", [0, 3])
+def test_resumed_job_equals_an_undisturbed_one(run, step, name):
+    want = new_state(device=name)
+    train(want)
+
+    saving = new_state(device=name)
+    with Checkpoints(run) as checkpoints:
+        assert checkpoints.restore(saving) is None
+        checkpoints.save(0, saving)
+        train(saving, checkpoints, [step])
+
+    resumed = new_state(1, name)
+    assert Checkpoints(run).restore(resumed) == step
+    train(resumed)
+    for state in saving, resumed:
+        assert state["losses"] == want["losses"]
+        torch.testing.assert_close(state["model"].state_dict(), want["model"].state_dict())
+
+
+def test_restore_skips_nothing(run):
+    state = new_state()
+    with Checkpoints(run) as checkpoints:
+        train(state, checkpoints, [1])
+    checkpoints = Checkpoints(run)
+    assert checkpoints.restore({"head": torch.nn.Linear(1, 1)}) == 1
+    with pytest.raises(kvd.InvalidError, match=r"no place .* 'head\.bias'"):
+        checkpoints.restore({"head": torch.nn.Linear(1, 1, bias=False)})
+    with pytest.raises(RuntimeError, match="Missing key"):
+        checkpoints.restore({"tail": torch.nn.Linear(1, 1)})
+    with pytest.raises(kvd.InvalidError, match="no model in state"):
+        checkpoints.restore({"model": state["model"], "optimizer": state["optimizer"]})
+    with pytest.raises(TypeError, match="name of its own"):
+        checkpoints.save(2, {"models": [state["model"]]})
+
+
+def test_failed_listing_is_no_fresh_start(writable_s3, run, key):
+    writable_s3.set_faults(DenyPrefix=key)
+    try:
+        with pytest.raises(kvd.OriginDeniedError):
+            Checkpoints(run).restore({})
+    finally:
+        writable_s3.set_faults()
+
+
+def test_keep_deletes_only_our_own_steps(run, monkeypatch):
+    state = {"weight": torch.ones(2)}
+    dcp.save(state, storage_writer=kvd.torch.StorageWriter(run, "step-1"))
+    run.put_many({"step-2/notes": b"", "step-x/.metadata": b"", "step-03/.metadata": b""})
+    for interrupted in 4, 6, 99:
+        run.put_many({f"step-{interrupted}/{name}": b"" for name in (MARK, "__0_0.old.distcp")})
+    deleted = []
+    delete = kvd.Client._delete
+
+    def record(client, keys, options):
+        deleted.extend(key.decode() for key in keys)
+        return delete(client, keys, options)
+
+    monkeypatch.setattr(kvd.Client, "_delete", record)
+    with Checkpoints(run, keep=2) as checkpoints:
+        assert checkpoints.restore(state) == 1
+        for step in 2, 3, 5, 6, 6:
+            checkpoints.save(step, state)
+        with pytest.raises(kvd.InvalidError, match="already has step 6"):
+            checkpoints.save(5, state)
+    names = {info.key for info in run.list(delimiter="/")}
+    assert names == {f"step-{step}/" for step in (1, 2, 5, 6, 99, "x", "03")}
+    assert len(list(run.list("step-6/"))) == 3
+    first, *_, last = (key for key in deleted if key.startswith("step-3/"))
+    assert (first, last) == ("step-3/.metadata", f"step-3/{MARK}")
+
+
+def test_saves_go_on_while_the_bucket_is_down(writable_s3, run, monkeypatch):
+    monkeypatch.setattr(directory, "_TIDYING_TIMEOUT_NS", 200_000_000)
+    state = {"weight": torch.ones(2)}
+    checkpoints = Checkpoints(run, keep=1)
+    checkpoints.save(1, state)
+    checkpoints.wait()
+    writable_s3.set_faults(Failure="internal")
+    try:
+        for step in 2, 3:
+            checkpoints.save(step, state)
+        checkpoints.wait()
+    finally:
+        writable_s3.set_faults()
+    run.flush()
+    monkeypatch.undo()
+    checkpoints.save(4, state)
+    checkpoints.close()
+    assert steps_of(run) == [4]
+
+
+def test_ranks_fail_and_fall_back_together(run, caplog):
+    def job():
+        rank = dist.get_rank()
+        model = DistributedDataParallel(awkward_model())
+        state = {"model": model}
+        checkpoints = Checkpoints(run, keep=1)
+        with pytest.raises(kvd.InvalidError, match="steps 0 and 1"):
+            checkpoints.save(rank, state)
+        with pytest.raises(TypeError, match="pickle"):
+            checkpoints.save(0, {"lock": threading.Lock() if rank else None})
+
+        checkpoints.save(1, state)
+        checkpoints.wait()
+        with pytest.MonkeyPatch.context() as patch:
+            if rank == 1:
+                patch.setattr(Writer, "write", lambda *_: 1 / 0)
+            checkpoints.save(2, state)
+            with pytest.raises(ZeroDivisionError):
+                checkpoints.save(3, state)
+        assert checkpoints.restore(state) == 1
+
+        if rank == 1:
+            stage._cache.forget()
+            memory.available = lambda: 0
+        with caplog.at_level(logging.WARNING, "kvd"):
+            checkpoints.save(3, state)
+        assert "training waits for the save of step 3" in caplog.text
+        assert gather(steps_of(run)) == [[3], [3]]
+
+    run_ranks(2, job)
+    plain = awkward_model(1)  # the names lack the prefix of DistributedDataParallel
+    assert Checkpoints(run).restore({"model": plain}) == 3
+    assert_same(plain.state_dict(), awkward_model().state_dict())
+
+
+def hold_saves():
+    """Make each save wait, before its first collective, until the returned event is set."""
+    proceed = threading.Event()
+    plan = kvd.torch.StorageWriter.prepare_local_plan
+    kvd.torch.StorageWriter.prepare_local_plan = lambda *args: proceed.wait() and plan(*args)
+    return proceed
+
+
+@pytest.mark.parametrize("held", [{0}, {1}, {0, 1}], ids=str)
+def test_destroyed_group_fails_the_process(run, held):
+    def job():
+        proceed = hold_saves()
+        if dist.get_rank() not in held:
+            proceed.set()
+        Checkpoints(run).save(1, {"weight": torch.ones(2)})
+        dist.destroy_process_group()
+        proceed.set()
+        sys.exit(0)
+
+    run_ranks(2, job, exit_code=1)
+    assert Checkpoints(run).restore({}) is None
+
+
+def test_save_in_flight_at_exit_finishes(origin, key):
+    program = f"""
+        import threading, time, torch, kvd.torch, kvd._checkpoints.writer as writer
+
+        def plan_at_exit(*args, plan=writer.StorageWriter.prepare_local_plan):
+            while threading.main_thread().is_alive():
+                time.sleep(0.01)
+            return plan(*args)
+
+        writer._MIN_FILE_SIZE = 1
+        writer.StorageWriter.prepare_local_plan = plan_at_exit
+        state = {{name: torch.ones(99) for name in "abcd"}}
+        kvd.torch.Checkpoints("file://{origin}/{key}").save(1, state)
+    """
+    result = subprocess.run([sys.executable, "-c", textwrap.dedent(program)], capture_output=True)
+    assert (result.returncode, result.stderr) == (0, b"")
+    state = {"d": torch.zeros(99)}
+    dcp.load(state, checkpoint_id=origin / key / "step-1")
+    assert state["d"].all()
