@@ -4,7 +4,7 @@
 # repository's root, and README.md in this directory describes the variables.
 set -euo pipefail
 
-all_sections=(hosts flows epoch checkpoint model readers loader parquet mount s3 store scan compute put calls)
+all_sections=(hosts flows epoch checkpoint dcp model readers loader parquet mount s3 store scan compute put calls)
 sections=("${@:-${all_sections[@]}}")
 python=python/.venv/bin/python
 
@@ -36,7 +36,8 @@ check_section() {
 	case $section in
 	hosts | flows) need_root; need_program ip iproute2; need_program tc iproute2; need_fuse; need_conda rclone ;;
 	epoch | compute | put) need_conda valkey-server ;;
-	checkpoint | model | loader | parquet | scan) ;;
+	checkpoint | dcp | model | loader | parquet | scan) ;;
+	gpu) command -v nvidia-smi >/dev/null || lack "a GPU" "run it on a host that has one" ;;
 	readers) need_fuse ;;
 	mount) need_fuse; need_conda rclone s5cmd ;;
 	s3) need_conda minio ;;
@@ -65,7 +66,7 @@ check_prerequisites() {
 build() {
 	local targets=(build bin/bench bench-report-env)
 	# The sections that read with Python need PyTorch and the wheel, which take minutes to install.
-	[[ ! ${sections[*]} =~ hosts|checkpoint|model|readers|loader|parquet|compute|put|calls ]] || targets+=(python-env-bench)
+	[[ ! ${sections[*]} =~ hosts|checkpoint|dcp|gpu|model|readers|loader|parquet|compute|put|calls ]] || targets+=(python-env-bench)
 	make --no-print-directory "${targets[@]}"
 }
 
@@ -76,6 +77,8 @@ run_section() {
 	case $section in
 	hosts) bench+=(--topologies "slow,fast,two") ;;
 	flows) bench=(bin/bench hosts --topologies "fast,flows" --scenarios "warm-model,checkpoint,remote-save") ;;
+	dcp) bench=("$python" python/tools/bench_dcp.py) ;;
+	gpu) bench=("$python" python/tools/bench_dcp.py --device cuda --mib 4096 --width 4096) ;;
 	model) bench=("$python" python/tools/bench_model.py) ;;
 	readers) bench=("$python" python/tools/bench_readers.py) ;;
 	loader) bench=("$python" python/tools/bench.py) ;;

@@ -29,14 +29,12 @@ import kvd
 import kvd.index
 import kvd.torch
 from cluster import dev_cluster, s3_server
-from harness import describe_run, result, write_report
+from harness import LIKE_S3, describe_run, result, write_report
 
 SAMPLE_SIZE, FILES, BATCH_SIZE, WORKERS = 110 << 10, 32, 64, 4
 TOKEN_FILES, TOKEN_FILE_SIZE, TOKEN_LENGTH, TOKEN_BATCH_SIZE = 4096, 1 << 30, 2048, 32
 BUCKET = "s3://bucket"
 PACKAGES = "torch", "webdataset", "litdata", "mosaicml-streaming", "lmdb", "s3torchconnector"
-# A bucket like LikeS3 in bench/internal/harness.
-LIKE_S3 = {"Latency": 30_000_000, "BytesPerSecond": 90_000_000}
 # Without read-ahead, each sample takes a round trip, so the first epochs read only this many keys.
 FEW_KEYS = 1024
 

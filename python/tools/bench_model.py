@@ -19,9 +19,9 @@ import torch
 from runai_model_streamer import SafetensorsStreamer
 
 import kvd.torch
-from bench import BUCKET, LIKE_S3
+from bench import BUCKET
 from cluster import cpu_seconds, dev_cluster, fake_fabric, s3_server
-from harness import alternate, describe_run, prepare_memory, result, write_report
+from harness import LIKE_S3, alternate, describe_run, prepare_memory, result, write_report
 
 KEY = "model.safetensors"
 EMBEDDING = "embedding"

@@ -32,9 +32,9 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.tensor import Shard, distribute_tensor, init_device_mesh
 
-from bench import BUCKET, LIKE_S3, SAMPLE_SIZE
+from bench import BUCKET, SAMPLE_SIZE
 from cluster import BIN, dev_cluster, s3_server
-from harness import describe_run, prepare_memory, result, write_report
+from harness import LIKE_S3, describe_run, prepare_memory, result, write_report
 
 PACKAGES = "torch", "safetensors", "pyarrow", "s3fs"
 MIB = 1 << 20

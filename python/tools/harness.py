@@ -10,6 +10,9 @@ import subprocess
 import time
 from pathlib import Path
 
+# A bucket like LikeS3 in bench/internal/harness.
+LIKE_S3 = {"Latency": 30_000_000, "BytesPerSecond": 90_000_000}
+
 
 def alternate(measurements, rounds):
     """Return each measurement's results, without those of a first round that warms up."""

@@ -25,6 +25,8 @@ SECTIONS = {  # name: heading in docs/performance.md
     "flows": "Limited flows",
     "epoch": "An epoch on one host",
     "checkpoint": "Checkpoints",
+    "dcp": "Distributed checkpoints",
+    "gpu": "On a GPU",
     "model": "Loading a model",
     "readers": "Cold readers",
     "loader": "The Python loader",
