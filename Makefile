@@ -336,7 +336,7 @@ python-env-%: build
 	$(GO) build -buildvcs=false -o bin/ ./test/framework/tools/s3test ./test/framework/tools/fakeverbs
 	$(PYTHON_ENV) $*
 
-.PHONY: demo-train python-smoke training-smoke test-python test-python-oldest
+.PHONY: demo-train python-smoke training-smoke test-python test-python-oldest test-python-endings
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
 	$(VENV)/python -u python/tools/demo.py
 
@@ -360,6 +360,13 @@ OLDEST_VENV = $(CURDIR)/python/.venv/oldest
 test-python-oldest: python-env-oldest ## test the loader and the frameworks with the oldest versions that the package allows
 	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{loader,loader_ranks,bad_samples,groups,frameworks,evaluation,recipes,unpack}.py $(PYTEST_FLAGS)
 	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{into_tensor,stream,model_recipes,checkpoint_recipes}.py $(PYTEST_FLAGS)
+
+# How a process ends differs between versions of Python, so this target uses both ends of the range.
+test-python-endings: python-env-endings ## test every way to end a file and a process, with the oldest and the newest Python
+	cd python && for environment in .venv/endings-*; do \
+		KVD_TEST_ALL_CELLS=1 $$environment/bin/pytest --numprocesses 3 --dist worksteal \
+			tests/test_{endings,exit,failed_saves}.py $(TEST_SHARD:%=--shard=%) $(PYTEST_FLAGS) || exit; \
+	done
 
 .PHONY: jepsen jepsen-smoke
 jepsen: ## check histories of real processes under faults (one hour; run as root)

@@ -2,6 +2,7 @@
 # Creates python/.venv, which has uv. Given a dependency group of python/pyproject.toml, it installs
 # that and a freshly built wheel. "oldest" creates python/.venv/oldest instead, with the oldest Python
 # and libraries that the package allows.
+# "endings" creates python/.venv/endings-VERSION for the oldest and the newest Python.
 set -euo pipefail
 tools=$(cd "$(dirname "$0")" && pwd)
 cd "$tools/../../../python"
@@ -30,6 +31,15 @@ oldest)
 	install --resolution lowest-direct --requirements pyproject.toml \
 		--extra={torch,fsspec,lightning,transformers,parquet}
 	install "${wheel[@]}" pytest pytest-timeout 'datasets==4.1.*'
+	;;
+endings)
+	rm -rf .venv/endings-*
+	for version in 3.10 3.15; do
+		environment=.venv/endings-$version
+		python=$("$tools/conda-bin.sh" --always python "python=$version")
+		.venv/bin/uv venv --python "$python" "$environment"
+		install "${wheel[@]}" fsspec pytest pytest-timeout pytest-xdist
+	done
 	;;
 *) install --group "$1" "${wheel[@]}" ;;
 esac
