@@ -258,7 +258,7 @@ def test_unfinished_writes_change_nothing(client, key):
         raise ZeroDivisionError
     client.open(key, "wb").write(b"never closed")
     with pytest.raises(kvd.InvalidError, match="never closed"):
-        client.open(key, "wb")
+        client.open(f"{key}.next", "wb")
     with pytest.raises(kvd.ConflictError), client.open(key, "xb") as file:
         file.write(b"new")
     assert client.get(key) == b"old"

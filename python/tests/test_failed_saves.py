@@ -7,6 +7,7 @@ import pickle
 import queue
 import subprocess
 import sys
+import weakref
 
 import fsspec
 import pytest
@@ -25,6 +26,21 @@ def fs():
 def path(fs, key):
     fs.pipe(f"default/{key}", OLD)
     return f"default/{key}"
+
+
+def assert_lost(fs, path, cause):
+    """Check that only a flush reports the loss of a file, and that the old file is in place."""
+    assert fs.cat(path) == OLD
+    with pytest.raises(kvd.InvalidError, match=f"{path.removeprefix('default/')}.*{cause}"):
+        fs.flush(path)
+    fs.flush(path)
+
+
+@pytest.fixture(autouse=True)
+def no_other_losses(client):
+    yield
+    gc.collect()
+    client.flush()
 
 
 @pytest.fixture(params=[10, 3 << 20], ids=["small", "streamed"])
@@ -46,11 +62,10 @@ def test_exception_in_fsspec_open(fs, path, error, mode, codec, caplog):
         file.write(b"fragment" if mode == "wb" else "fragment")
         raise error
     assert raised.value is error and error.__context__ is None
-    if isinstance(error, SystemExit):
-        with pytest.raises(kvd.InvalidError, match="SystemExit"):
-            fs.flush(path)
     assert fs.cat(path) == OLD
     assert f"closed during {type(error).__name__}" in caplog.text
+    if isinstance(error, SystemExit):
+        assert_lost(fs, path, "SystemExit")
 
 
 @pytest.mark.parametrize("cache", ["simplecache", "filecache"])
@@ -144,9 +159,7 @@ def write_without_closing(file, data):
 @pytest.mark.parametrize("opener", OPENERS)
 def test_unclosed_file_replaces_nothing(fs, path, data, opener):
     write_without_closing(OPENERS[opener](fs, path), data)
-    with pytest.raises(kvd.InvalidError, match=f"{path.removeprefix('default/')}.*never closed"):
-        fs.ls(path)
-    assert fs.cat(path) == OLD
+    assert_lost(fs, path, "never closed")
 
     write_without_closing(OPENERS[opener](fs, f"{path}.new"), data)
     with fs.open(f"{path}.new", compression="gzip" if "compressed" in opener else None) as file:
@@ -161,9 +174,7 @@ def test_save_that_raises(fs, path, data):
     with pytest.raises(ZeroDivisionError):
         save(fs.open(path, "wb"))
     gc.collect()
-    with pytest.raises(kvd.InvalidError, match="never closed"):
-        fs.cat(path)
-    assert fs.cat(path) == OLD
+    assert_lost(fs, path, "never closed")
 
 
 @pytest.mark.parametrize(
@@ -233,12 +244,161 @@ def test_close_at_the_end_of_an_iterator(fs, path):
     assert fs.cat(path) == b"new"
 
 
-@pytest.mark.parametrize("error", [EOFError, queue.Empty])
-def test_close_at_what_may_be_the_end_of_the_input(fs, path, error):
+@pytest.mark.parametrize("error", [IndexError, EOFError, queue.Empty, KeyboardInterrupt])
+def test_close_in_a_handler(fs, path, error, caplog):
     close_while_handling(fs.open(path, "wb"), error)
-    with pytest.raises(kvd.InvalidError, match="close it after the except or finally block"):
-        fs.cat(path)
+    assert f"closed during {error.__name__}" in caplog.text
+    fs.pipe(f"{path}.next", b"the next checkpoint")
+    assert_lost(fs, path, "close it after the except or finally block")
+
+
+SETTLEMENTS = {
+    "abort": lambda file, client, key: file.abort(),
+}
+
+
+@pytest.mark.parametrize("codec", [None, "gzip"])
+@pytest.mark.parametrize("settlement", SETTLEMENTS)
+def test_settled_loss(fs, path, client, key, codec, settlement):
+    file = fs.open(path, "wb", compression=codec)
+    close_while_handling(file, IndexError)
+    SETTLEMENTS[settlement](file, client, key)
+    fs.flush(path)
+
+
+def test_append_settles_nothing(fs, path):
+    close_while_handling(fs.open(path, "wb"), IndexError)
+    fs.open(path, "ab").close()
+    assert_lost(fs, path, "IndexError")
+
+
+@pytest.mark.parametrize("is_collected_first", [False, True])
+def test_corrected_cell_of_a_notebook(fs, path, is_collected_first):
+    kept = [fs.open(path, "wb")]
+    if is_collected_first:
+        kept.clear()
     assert fs.cat(path) == OLD
+    fs.pipe(path, b"corrected")
+    kept.clear()
+    fs.flush(path)
+    assert fs.cat(path) == b"corrected"
+
+
+def test_unclosed_file_fails_the_next_checkpoint(fs, path):
+    fs.open(path, "wb").write(b"new")
+    with pytest.raises(kvd.InvalidError, match="never closed"):
+        fs.open(f"{path}.next", "wb")
+
+
+class ClosesInDel:
+    def __init__(self, file):
+        self.file = file
+
+    def __del__(self):
+        self.file.close()
+
+
+class ClosesInCallback:
+    def __init__(self, file):
+        self.close = weakref.finalize(self, file.close)
+
+
+class ClosesAsStream(io.RawIOBase):
+    def __init__(self, file):
+        self.file = file
+
+    def close(self):
+        self.file.close()
+        super().close()
+
+
+@pytest.mark.parametrize("wrapper", [ClosesInDel, ClosesInCallback, ClosesAsStream])
+def test_close_from_a_finalizer_is_no_close(fs, path, wrapper):
+    file = fs.open(path, "wb")
+    file.write(b"fragment")
+    wrapper(file)
+    del file
+    assert_lost(fs, path, "never closed")
+
+    file = fs.open(path, "wb")
+    file.write(b"whole")
+    kept = wrapper(file)
+    getattr(kept, "close", file.close)()
+    assert fs.cat(path) == b"whole"
+
+
+@pytest.mark.parametrize("codec", [None, "gzip"])
+@pytest.mark.parametrize("wrapper", [ClosesInDel, io.TextIOWrapper])
+def test_block_outlasts_a_wrapper(fs, path, codec, wrapper):
+    with fs.open(path, "wb", compression=codec) as file:
+        file.write(b"first, ")
+        wrapper(file)
+        file.write(b"second")
+    with fs.open(path, compression=codec) as file:
+        assert file.read() == b"first, second"
+
+
+@pytest.mark.parametrize("opener", OPENERS)
+def test_unclosed_file_in_a_cycle_is_whole(fs, path, opener):
+    cycle = [OPENERS[opener](fs, f"{path}.new")]
+    cycle.append(cycle)
+    write_without_closing(cycle[0], b"buffered")
+    del cycle
+    gc.collect()
+    with fs.open(f"{path}.new", compression="gzip" if "compressed" in opener else None) as file:
+        assert file.read() == b"buffered"
+
+
+def test_save_within_a_finalizer(fs, path):
+    class Saver:
+        def __del__(self):
+            fs.pipe(path, b"saved")
+
+    Saver()
+    assert fs.cat(path) == b"saved"
+
+
+def test_transaction_that_never_commits(fs, path):
+    with pytest.raises(SystemExit), fs.transaction:
+        fs.pipe(path, b"new")
+        sys.exit(0)
+    assert_lost(fs, path, "SystemExit")
+    fs.open(path, "wb", autocommit=False).close()
+    fs.transaction.files.clear()
+    assert_lost(fs, path, "never committed")
+
+
+@pytest.mark.parametrize(
+    "holder",
+    [
+        "threading.Thread(target=lambda file: time.sleep(600), args=[file], daemon=True).start()",
+        "if os.fork(): file.abort(); sys.exit(os.wait()[1] > 0)\n"
+        "file = fs.open(path, 'wb'); os._exit(0)",
+    ],
+    ids=["daemonic thread", "fork"],
+)
+def test_new_file_whose_finalizer_never_runs(fs, path, holder):
+    script = f"import os, sys, threading, time\nfile = fs.open(path, 'wb')\n{holder}"
+    result = run(script, f"{path}.new")
+    assert result.returncode == 1 and "never closed" in result.stderr, result.stderr
+    assert not fs.exists(f"{path}.new")
+
+
+def test_other_process_settles_a_loss(fs, path):
+    script = """
+import multiprocessing
+def save(is_retry):
+    file = fs.open(path, "wb")
+    file.write(b"new")
+    if is_retry:
+        file.close()
+for is_retry in False, True:
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        pool.map(save, [is_retry])
+"""
+    result = run(script, path)
+    assert result.returncode == 0, result.stderr
+    assert fs.cat(path) == b"new"
 
 
 def test_unclosed_text_is_whole_at_exit(fs, path):

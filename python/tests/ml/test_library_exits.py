@@ -55,13 +55,21 @@ def test_training_continues_during_the_upload(job, writable_s3, in_bucket, name)
     assert in_bucket("model") == b"weights"
 
 
-def test_wrapper_that_is_collected_after_a_handled_error(fs, path):
-    script = """
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "writer = pq.ParquetWriter(path, table.schema, filesystem=fs); writer.write_table(table)",
+        "stream = PyFileSystem(FSSpecHandler(fs)).open_output_stream(path, 'gzip')",
+    ],
+    ids=["finalizer", "destructor"],
+)
+def test_wrapper_that_is_collected_after_a_handled_error(fs, path, statement):
+    script = f"""
 import pyarrow as pa, pyarrow.parquet as pq
+from pyarrow.fs import FSSpecHandler, PyFileSystem
 def save():
-    table = pa.table({"x": [1]})
-    writer = pq.ParquetWriter(path, table.schema, filesystem=fs)
-    writer.write_table(table)
+    table = pa.table(dict(x=[1]))
+    {statement}
     raise IndexError
 try:
     save()

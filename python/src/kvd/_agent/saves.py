@@ -48,6 +48,9 @@ else:
 _UNCLOSED = "the file was never closed", "write it in a with block, or call close or abort"
 _UNCOMMITTED = "its transaction was never committed", "call commit or discard"
 _FINALIZE_CODE = weakref.finalize.__call__.__code__
+_RELEASING_INSTRUCTIONS = {"POP_EXCEPT", "POP_TOP"} | {
+    f"{verb}_{scope}" for verb in ("STORE", "DELETE") for scope in ("FAST", "GLOBAL", "NAME")
+}
 
 
 class _Save:
@@ -122,7 +125,8 @@ for _state in _open, _lost, _posted, _spare_entries:
 class AtomicFile(_BinaryFile):
     """Decides whether a file is stored or discarded. A subclass does the storing."""
 
-    _is_abandoned = False  # whether a finalizer closes the file, instead of the program
+    _is_abandoned = False  # whether the next close is a finalizer's, and not the program's
+    _is_heir = False  # see __del__
 
     def __init__(self, pool: Pool, key: bytes, append: bool) -> None:
         self.name = decode_key(key)
@@ -141,8 +145,8 @@ class AtomicFile(_BinaryFile):
         if self.closed:
             if self._save in _lost and error and _is_report(error) and is_leaving_with_block(error):
                 self._save.settle()
-        elif self._is_closed_by_finalizer():
-            self._end_unclosed()
+        elif self._ignores_close():
+            self._is_abandoned = False
         elif error and is_leaving_with_block(error):
             if _is_report(error):
                 log.warning("discarding %r: it was closed during %s", self.name, _kind(error))
@@ -170,9 +174,18 @@ class AtomicFile(_BinaryFile):
 
     def __del__(self) -> None:
         # Do not close the file as the base class would, since that commits incomplete data.
-        if "_save" in vars(self):  # or else the constructor has failed
+        if self._is_heir:
             self._end_unclosed()
-            self._discard(*_UNCOMMITTED)
+        elif vars(self).get("_save") in _open:
+            # In a reference cycle, the finalizer of a wrapper may run later and flush its buffer.
+            # So leave the file to a copy, which is released only after all of those finalizers.
+            self._earlier_exceptions = []
+            self._earlier_finalizer = None
+            heir = io.BufferedIOBase.__new__(type(self))
+            vars(heir).update(vars(self), _is_heir=True, _is_abandoned=True)
+            self._heir = heir
+        elif "_save" in vars(self):  # or else the constructor has failed
+            self._drop()
 
     def _dealloc_warn(self, source: object) -> None:
         """Note that a wrapper closes the file only because the wrapper is being finalized.
@@ -204,17 +217,19 @@ class AtomicFile(_BinaryFile):
         """Note that a call raises `error`, after which the file cannot be stored."""
         if self._save not in _open:
             return
-        if self._is_abandoned:  # Python ignores the exceptions of finalizers
+        if self._is_in_finalizer():  # whose exceptions Python ignores
             self._save.lose(f"failed to store {self.name!r}, which was never closed: {error}")
         elif _is_report(error):
             self._save.settle()
         else:
             self._save.lose(self._save.describe_loss(*_describe_interruption(error)))
 
-    def _is_closed_by_finalizer(self) -> bool:
-        if self._is_abandoned:
-            return True
-        return self.mode != "ab" and _running_finalizer() not in (None, self._earlier_finalizer)
+    def _is_in_finalizer(self) -> bool:
+        return self._is_abandoned or _running_finalizer() not in (None, self._earlier_finalizer)
+
+    def _ignores_close(self) -> bool:
+        """Report whether `close` would leave the file open, for its block or finalizer to end."""
+        return self._is_abandoned or (self.mode != "ab" and self._is_in_finalizer())
 
     def _end_block(self, error: BaseException) -> None:
         if _is_report(error):
@@ -223,16 +238,13 @@ class AtomicFile(_BinaryFile):
             self._discard(*_describe_interruption(error))
 
     def _end_unclosed(self) -> None:
-        self._is_abandoned = True
-        if self.closed:
-            return
-        if self._is_left_to_finalizer():
+        if not self.closed and self._is_left_to_finalizer():
             try:
                 self._store()
             except Exception as error:
                 if self._save not in _lost:  # the file is stored, but its upload has failed
                     self._save.lose(f"failed to upload {self.name!r}: {error}")
-        else:
+        if self._save in _open:
             self._discard_unclosed()
 
     def _is_left_to_finalizer(self) -> bool:
@@ -376,8 +388,11 @@ def is_leaving_with_block(error: BaseException) -> bool:
     """
     if not error.__traceback__:
         return False
-    frame = error.__traceback__.tb_frame
-    return frame.f_code.co_code[frame.f_lasti] == opcode.opmap["WITH_EXCEPT_START"]
+    return _instruction(error.__traceback__.tb_frame) == "WITH_EXCEPT_START"
+
+
+def _instruction(frame: FrameType) -> str:
+    return opcode.opname[frame.f_code.co_code[frame.f_lasti]]
 
 
 def callers() -> Iterator[FrameType]:
@@ -390,7 +405,12 @@ def callers() -> Iterator[FrameType]:
 
 def _running_finalizer() -> FrameType | None:
     """Return the frame of the innermost finalizer that this thread is running."""
-    for frame in callers():
+    frames = [frame for frame in callers() if frame.f_globals is not globals()]
+    # A destructor in C or C++, such as that of Arrow's streams, has no frame of its own. But it
+    # shows in an instruction that calls nothing, and only drops a reference.
+    if frames and _instruction(frames[0]) in _RELEASING_INSTRUCTIONS:
+        return frames[0]
+    for frame in frames:
         code = frame.f_code
         if code.co_name == "__del__":
             return frame
@@ -398,7 +418,7 @@ def _running_finalizer() -> FrameType | None:
         if code is _FINALIZE_CODE and frame.f_locals["_"] is not None:
             return frame
         # The base classes of module io set this attribute before their finalizer calls `close`.
-        if code.co_name == "close" and code.co_filename != __file__:
+        if code.co_name == "close":
             file = frame.f_locals.get("self")
             if isinstance(file, io.IOBase) and getattr(file, "_finalizing", False):
                 return frame

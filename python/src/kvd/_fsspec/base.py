@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
 
-from .._agent import unclosed
 from .._base.threads import thread_pool
 from .._client import Client
 from .._errors import DeniedError, InvalidError, NotFoundError, UnknownNamespaceError
@@ -48,7 +47,6 @@ class BaseFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _split(self, path: str) -> tuple[str, str]:
         """Return the root of a path, which is a namespace's name or a directory, and its key."""
-        unclosed.raise_if_any()  # here, because every call begins by splitting a path
         path = self._strip_protocol(path)
         if not is_url(path):
             root, _, key = path.partition("/")

@@ -155,6 +155,9 @@ class CompressedFile(io.BufferedIOBase):
 
     def __init__(self, file: WriteFile, codec: str) -> None:
         self._file, self._stream = file, compr[codec](file, mode="w")
+        # In a reference cycle, the collector must not close the compressor before a text wrapper
+        # has flushed its buffer.
+        weakref.finalize(self, id, self._stream).atexit = False
 
     def writable(self) -> bool:
         return True
@@ -166,10 +169,12 @@ class CompressedFile(io.BufferedIOBase):
         return int(self._stream.write(data))
 
     def close(self) -> None:
-        if self.closed:
+        if self.closed or self._file._ignores_close():
+            self._file._is_abandoned = False
             return
         super().close()
         if self._file.closed:
+            self._file.close()  # which may settle its loss
             return
         try:
             self._stream.close()
@@ -200,8 +205,17 @@ class CompressedFile(io.BufferedIOBase):
 
     def __del__(self) -> None:
         if self._file.usable:
-            self._dealloc_warn(self)
-            self.close()
+            self._closer = _Closer(self._stream)
+
+
+class _Closer:
+    """Closes a compressor once all finalizers have run. The file's own finalizer then ends it."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+
+    def __del__(self) -> None:
+        self._stream.close()
 
 
 class TextFile(io.TextIOWrapper):
