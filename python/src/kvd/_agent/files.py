@@ -16,12 +16,14 @@ from collections.abc import Iterator
 from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any
 
+from .._base.tensor_bytes import is_on_device
 from .._base.threads import native_call
 from .._errors import ChangedError, Error, InvalidError, NotFoundError, from_failure
 from .._types import Info, decode_items, encode_value
 from .connection import Connection, Op, Pool, Scope, new_handle
 from .saves import AtomicFile
 from .sending import Sender
+from .values import write_tensor
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -221,6 +223,9 @@ class Writer(AtomicFile):
         return self._position
 
     def write(self, data: Memory, /) -> int:
+        if is_on_device(data):
+            with self._use_connection():
+                return write_tensor(data, self.write)
         view = encode_value(data)
         with self._use_connection() as connection:
             self._sender.write(connection, view)
