@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Creates python/.venv, which has uv. Given a dependency group of python/pyproject.toml, it installs
 # that and a freshly built wheel. "oldest" creates python/.venv/oldest instead, with the oldest Python
-# and libraries that the package allows.
+# and libraries that the package allows. "test" also creates python/.venv/jax.
 # "endings" creates python/.venv/endings-VERSION for the oldest and the newest Python.
 set -euo pipefail
 tools=$(cd "$(dirname "$0")" && pwd)
@@ -23,6 +23,12 @@ bench | s3clients)
 	install --group "$1" "${wheel[@]}"
 	# MosaicML Streaming requires older versions of packages that the others use, but works without them.
 	install --no-deps mosaicml-streaming
+	;;
+test)
+	install --group test "${wheel[@]}"
+	environment=.venv/jax
+	.venv/bin/uv venv --quiet --allow-existing --python .venv/bin/python "$environment"
+	install --group jax
 	;;
 oldest)
 	environment=.venv/oldest
