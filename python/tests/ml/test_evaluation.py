@@ -1,5 +1,6 @@
 """Evaluates as the guide says under each framework, and compares with one process's metric."""
 
+import inspect
 import itertools
 
 import pytest
@@ -20,7 +21,7 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore")]
 RANKS, BATCH_SIZE = 2, 4
 # The second rank's last batch has only padding, some or none. With one sample, it has no other.
 SIZES = 33, 31, 32, 1
-GUIDE_SIZES = 513, 511, 512, 1  # the same, for the batch sizes of the guides
+GUIDE_SIZES = 513, 511, 512, 37  # for the batch sizes of the guides
 
 
 def labeled(size):
@@ -34,21 +35,23 @@ def classifier():
     return model
 
 
-def check_accuracy(evaluate, sizes=SIZES):
+def check_accuracy(evaluate, sizes=SIZES, ranks=RANKS):
     def run():
         options = {"group": dist.group.WORLD}
         return [float(evaluate(DataLoader(labeled(n), BATCH_SIZE, **options))) for n in sizes]
 
     expected = [len(range(0, size, 3)) / size for size in sizes]
-    assert run_ranks(RANKS, run) == [pytest.approx(expected)] * RANKS
+    assert run_ranks(ranks, run) == [pytest.approx(expected)] * ranks
 
 
 def is_refused(consume, size=33, **options):
+    line = inspect.currentframe().f_lineno + 1
     loader = DataLoader(range(size), BATCH_SIZE, group=dist.group.WORLD, **options)
     try:
         consume(loader)
     except kvd.InvalidError as error:
-        assert "loader.padding" in str(error) and "ignore_padding=True" in str(error)
+        for text in f"{__file__}:{line} ", "padding=False", "ignore_padding=True":
+            assert text in str(error)
         assert [loader.padding for _ in loader], "the loader must stay usable"
         return True
     return False
@@ -59,11 +62,16 @@ def test_a_metric_that_counts_padding_is_refused_on_every_rank():
         for batch in loader:
             dist.all_reduce(batch.sum())
 
-    def count_batches(loader):
-        optimizer = torch.optim.SGD(classifier().parameters())
-        for _ in range(2):
-            list(itertools.islice(loader, len(loader)))
-            optimizer.step()  # training between two evaluations excuses neither
+    def take_two_batches(loader):
+        torch.optim.SGD(classifier().parameters()).step()  # earlier training is no excuse
+        batches = iter(loader)
+        next(batches)
+        with pytest.raises(kvd.InvalidError):
+            next(batches)
+        next(batches)  # nor is catching the error
+
+    def read_last(loader):
+        return [loader.padding for step, _ in enumerate(loader, 1) if step == len(loader)]
 
     def forget_later(loader):
         assert [loader.padding for _ in loader]
@@ -71,17 +79,17 @@ def test_a_metric_that_counts_padding_is_refused_on_every_rank():
 
     def run():
         assert [is_refused(evaluate, size) for size in SIZES] == [True, True, False, True]
-        assert is_refused(count_batches)
+        assert is_refused(take_two_batches)
+        assert is_refused(read_last)
         assert is_refused(forget_later)
 
     run_ranks(RANKS, run)
 
 
-@pytest.mark.parametrize("size", [33, 3])
 @pytest.mark.parametrize("reads_padding", [False, True])
-def test_a_loop_that_counts_its_batches_fails_at_exit(reads_padding, size):
+def test_a_counted_pass_of_one_batch_fails_at_exit(reads_padding):
     def run():
-        loader = DataLoader(range(size), BATCH_SIZE, group=dist.group.WORLD)
+        loader = DataLoader(range(3), BATCH_SIZE, group=dist.group.WORLD)
         steps = len(loader)
         if dist.get_rank() == 0:
             next(iter(loader))
@@ -99,15 +107,11 @@ def test_a_data_module_is_set_up_for_testing_without_a_trainer():
 
 
 def test_passes_that_are_not_distorted_by_padding_are_accepted():
-    def train(loader, accumulation=1):
+    def train(loader):
         optimizer = torch.optim.SGD(classifier().parameters())
         for _ in range(2):
-            for step, _ in enumerate(loader, 1):
-                if step % accumulation == 0 or step == len(loader):
-                    optimizer.step()
-
-    def read_last(loader):
-        return [loader.padding for step, _ in enumerate(loader, 1) if step == len(loader)]
+            for _ in loader:
+                optimizer.step()
 
     def look_and_evaluate(loader):
         if dist.get_rank() == 0:
@@ -116,11 +120,11 @@ def test_passes_that_are_not_distorted_by_padding_are_accepted():
 
     def run():
         for size in SIZES:
-            for consume in train, lambda loader: train(loader, 99), read_last, look_and_evaluate:
+            for consume in train, look_and_evaluate:
                 assert not is_refused(consume, size)
         for option in "shuffle", "drop_last", "ignore_padding":
             assert not is_refused(list, **{option: True})
-        assert not is_refused(lambda loader: [list(itertools.islice(loader, 2)) for _ in "ab"])
+        assert not is_refused(list, padding=False)
 
         class Damaged(list):
             def __getitem__(self, index):
@@ -145,27 +149,54 @@ def test_watching_optimizers_does_not_recompile_them():
     run_ranks(RANKS, run)
 
 
-@pytest.mark.parametrize("stage", ["fit", "validate", "test"])
-def test_lightning_refuses_to_log_padding(stage):
+def test_lightning_refuses_to_log_padding_at_the_start():
     import kvd.lightning
     from lightning_job import Recorder, quiet_trainer
 
     class Data(kvd.lightning.DataModule):
         def val_dataloader(self):
-            return DataLoader(range(33), BATCH_SIZE, group=self.group)
+            return DataLoader(range(self.size), BATCH_SIZE, group=self.group)
 
         test_dataloader = val_dataloader
 
     class Module(Recorder):
         def validation_step(self, batch):
+            self.seen.append(batch)
             self.log("mean", batch.float().mean(), sync_dist=True)
 
         test_step = validation_step
 
     def run():
-        trainer = quiet_trainer(devices=RANKS, max_epochs=1)
-        with pytest.raises(kvd.InvalidError, match=r"loader\.padding"):
-            getattr(trainer, stage)(Module(), datamodule=Data(range(RANKS), shuffle=True))
+        stages = ("fit", 2), ("fit", 1), ("validate", 0), ("test", 0)
+        for (stage, sanity_steps), size in itertools.product(stages, [37, 3]):
+            trainer = quiet_trainer(devices=RANKS, max_epochs=1, num_sanity_val_steps=sanity_steps)
+            module, data = Module(), Data(range(RANKS), shuffle=True)
+            data.size = size
+            with pytest.raises(kvd.InvalidError, match=rf"{__file__}.*padding=False"):
+                getattr(trainer, stage)(module, datamodule=data)
+            assert (len(module.seen), trainer.global_step) == (1, 0)
+
+    run_ranks(RANKS, run)
+
+
+def test_frameworks_may_train_without_stepping_for_the_first_batch():
+    from accelerate import Accelerator
+
+    from lightning_job import Recorder, quiet_trainer
+
+    def with_accelerate(loader):
+        accelerator, model = Accelerator(cpu=True), classifier()
+        for _ in loader:
+            accelerator.backward(model(torch.ones(2)).sum())
+
+    def with_lightning(loader):
+        trainer = quiet_trainer(devices=RANKS, max_epochs=1, accumulate_grad_batches=3)
+        trainer.fit(Recorder(), loader)
+
+    def run():
+        assert not is_refused(with_accelerate)
+        assert not is_refused(with_lightning)
+        assert is_refused(list)
 
     run_ranks(RANKS, run)
 
@@ -184,7 +215,8 @@ def test_lightning_trains_without_shuffling():
     run_ranks(RANKS, run)
 
 
-def test_plain_loop_with_fsdp(monkeypatch):
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_plain_loop_with_fsdp(monkeypatch, ranks):
     for name in "record_event", "wait_event":  # PyTorch 2.6 has them only for GPUs
         monkeypatch.setattr(torch.cpu.Stream, name, lambda *_: None, raising=False)
 
@@ -192,12 +224,12 @@ def test_plain_loop_with_fsdp(monkeypatch):
     def evaluate(loader):
         # Only an inner module gathers its weights in every step.
         model = torch.nn.Sequential(classifier())
-        mesh = init_device_mesh("cpu", (RANKS,))
+        mesh = init_device_mesh("cpu", (ranks,))
         for module in model[0], model:
             fully_shard(module, mesh=mesh)
         return run_example("evaluate", model=model, validation=loader.dataset)["accuracy"]
 
-    check_accuracy(evaluate, GUIDE_SIZES)
+    check_accuracy(evaluate, GUIDE_SIZES, ranks)
 
 
 def test_accelerate():
@@ -265,28 +297,36 @@ def test_gather_for_metrics_refuses_to_count_replacements(bad, shuffle):
     assert run_ranks(1, run) == [[i for i in range(10) if i != bad]]
 
 
-def test_lightning():
+def test_lightning_with_a_loader_that_has_padding():
     import torchmetrics
 
-    import kvd.lightning  # noqa: F401 (the example uses it)
+    import kvd.lightning
     from lightning_job import Recorder, quiet_trainer
 
-    class Classifier(Recorder):
+    class Data(kvd.lightning.DataModule):
+        def val_dataloader(self):
+            return self.validation
+
+    class Module(Recorder):
         def __init__(self):
             super().__init__()
             self.model = classifier().requires_grad_(False)
             self.accuracy = torchmetrics.MeanMetric()
 
-        def forward(self, images):
-            return self.model(images)
+        def validation_step(self, batch):
+            images, labels = batch
+            hits = self.model(images).argmax(1) == labels
+            self.accuracy.update(hits[~self.trainer.val_dataloaders.padding])
+            self.log("accuracy", self.accuracy)
 
     def evaluate(loader):
-        example = run_example("validation", Classifier=Classifier, validation=loader.dataset)
+        data = Data(range(RANKS), shuffle=True)
+        data.validation = loader
         trainer = quiet_trainer(devices=RANKS, max_epochs=2)
-        trainer.fit(example["Module"](), example["Data"](range(RANKS), shuffle=True))
+        trainer.fit(Module(), data)
         return trainer.callback_metrics["accuracy"]
 
-    check_accuracy(evaluate, GUIDE_SIZES)
+    check_accuracy(evaluate)
 
 
 def test_trainer(origin, key, write, tmp_path):
@@ -295,8 +335,9 @@ def test_trainer(origin, key, write, tmp_path):
 
     from kvd.transformers import Trainer
 
+    sizes = *SIZES, 37
     # The loss is a mean over tokens, so unequal lengths make it depend on who shares a batch.
-    write({f"{i:02}": bytes(range(i, i + 2 + i * i % 11)) for i in range(max(SIZES))})
+    write({f"{i:02}": bytes(range(i, i + 2 + i * i % 11)) for i in range(max(sizes))})
 
     def collate(samples):
         labels = torch.nn.utils.rnn.pad_sequence(samples, batch_first=True, padding_value=-100)
@@ -323,7 +364,7 @@ def test_trainer(origin, key, write, tmp_path):
         options = {
             "model": GPT2LMHeadModel(config),
             "args": arguments,
-            "eval_dataset": {str(size): Subset(dataset, range(size)) for size in SIZES},
+            "eval_dataset": {str(size): Subset(dataset, range(size)) for size in sizes},
             "compute_metrics": measure,
         }
         training = [torch.arange(3)] * 16
@@ -335,9 +376,9 @@ def test_trainer(origin, key, write, tmp_path):
             trainer = Trainer(train_loader=loader, **options)
         trainer.train()
         logged = {name: value for log in trainer.state.log_history for name, value in log.items()}
-        names = [f"eval_{size}_{name}" for size in SIZES for name in ("loss", "rows", "logit")]
+        names = [f"eval_{size}_{name}" for size in sizes for name in ("loss", "rows", "logit")]
         return {name: logged[name] for name in names}, trainer.predict(dataset).label_ids.tolist()
 
     [(metrics, labels)] = run_ranks(1, run, True)
-    for ranks in 1, 3:
+    for ranks in 1, 2, 3:
         assert run_ranks(ranks, run, False) == [(pytest.approx(metrics, rel=1e-5), labels)] * ranks

@@ -74,6 +74,9 @@ def test_padding_is_known_wherever_samples_go(dataset, monkeypatch):
             subset = Subset(dataset, range(size))
             loader = DataLoader(subset, 4, group=dist.group.WORLD, local=True)
             assert sorted(flatten(gather(flatten(unpadded(loader))))) == list(range(size))
+            if size >= 3:
+                loader = DataLoader(subset, 4, group=dist.group.WORLD, local=True, padding=False)
+                assert sorted(flatten(gather(flatten(loader)))) == list(range(size))
 
     run_ranks(3, run)
 

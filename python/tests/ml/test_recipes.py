@@ -227,9 +227,8 @@ def test_lightning(tmp_path):
     def run(checkpoint, **options):
         model = Classifier()
         trainer = quiet_trainer(devices=2, max_epochs=EPOCHS, **options)
-        run_example(
-            "lightning", dataset=dataset, model=model, trainer=trainer, checkpoint=checkpoint
-        )
+        datasets = {"dataset": dataset, "validation": dataset}
+        run_example("lightning", model=model, trainer=trainer, checkpoint=checkpoint, **datasets)
         return model.state_dict()
 
     saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=4)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import importlib.util
 from collections.abc import Iterator, Mapping
@@ -14,6 +15,20 @@ from .._loader.loader import DataLoader
 
 _STATE_KEY = "kvd.torch.DataLoader"
 _MAX_STEPS_KEY = "kvd.reached_max_steps"
+
+# The options of the training loader that evaluation does not inherit, as it reads each sample once
+# and in order.
+_TRAINING_OPTIONS = frozenset(
+    {
+        "allow_mixture_change",
+        "drop_last",
+        "local",
+        "max_bad_samples",
+        "padding",
+        "shuffle",
+        "window",
+    }
+)
 
 # Lightning is published under two names, and the trainer of each accepts only its own classes.
 _PACKAGES: list[Any] = [
@@ -54,11 +69,20 @@ class _DefaultHook:
         return getattr(package.LightningDataModule, self._name).__get__(module, owner)
 
 
+class _EvaluationHook(_DefaultHook):
+    """A hook that creates a loader, and that exists only if the data module has its dataset."""
+
+    def __get__(self, module: Any, owner: type) -> Any:
+        if getattr(module, "_evaluation_datasets", {}).get(self._name) is None:
+            return super().__get__(module, owner)
+        return functools.partial(module._evaluation_loader, self._name)
+
+
+for _name in "val_dataloader", "test_dataloader", "predict_dataloader":
+    setattr(_DataModule, _name, _EvaluationHook(_name))
+
 for _name in (
     "prepare_data",
-    "val_dataloader",
-    "test_dataloader",
-    "predict_dataloader",
     "on_before_batch_transfer",
     "transfer_batch_to_device",
     "on_after_batch_transfer",
@@ -67,7 +91,7 @@ for _name in (
 
 
 class DataModule(_DataModule):
-    """Creates the training loader once the ranks exist, and saves its state in checkpoints.
+    """Creates the loaders once the ranks exist, and saves the position of training in checkpoints.
 
     Resuming from a checkpoint that lacks the loader's state raises `InvalidError`. So does a
     checkpoint that was saved in the middle of an epoch's last step, which Lightning cannot repeat.
@@ -81,6 +105,13 @@ class DataModule(_DataModule):
     Args:
         dataset, options: As for `kvd.torch.DataLoader`, except that `group` comes from the
             trainer's strategy. As with PyTorch's loader, `overfit_batches` turns shuffling off.
+            Only `fit` needs `dataset`.
+        val_dataset, test_dataset, predict_dataset: Each gets a loader with `padding=False`, so
+            that the ranks together see every sample once. TorchMetrics, numbers that are logged
+            with `sync_dist=True`, and predictions are then exact. These loaders use `batch_size`,
+            `collate_fn` and the other options of PyTorch's loader, but never shuffle, drop or skip
+            samples. For other options, override `val_dataloader` or its counterpart, and return a
+            loader with `group=self.group` and `padding=False`.
     """
 
     __module__ = "kvd.lightning"
@@ -88,7 +119,15 @@ class DataModule(_DataModule):
     loader: _Loader
     """The training loader, once `fit` has begun."""
 
-    def __init__(self, dataset: Any, **options: Any) -> None:
+    def __init__(
+        self,
+        dataset: Any = None,
+        *,
+        val_dataset: Any = None,
+        test_dataset: Any = None,
+        predict_dataset: Any = None,
+        **options: Any,
+    ) -> None:
         super().__init__()
         if options.get("allow_batch_change"):
             raise InvalidError(
@@ -96,14 +135,19 @@ class DataModule(_DataModule):
                 "choose a batch_size that keeps the global batch size"
             )
         self._dataset = dataset
+        self._evaluation_datasets = {
+            "val_dataloader": val_dataset,
+            "test_dataloader": test_dataset,
+            "predict_dataloader": predict_dataset,
+        }
         self._options = options
 
     @property
     def group(self) -> dist.ProcessGroup | None:
         """The data-parallel process group.
 
-        Pass this group to other loaders, such as the one for validation. To support a strategy that
-        kvd does not know, override this property.
+        Pass this group to loaders of your own. To support a strategy that kvd does not know,
+        override this property.
         """
         if self.trainer is None:
             raise InvalidError("the group exists only once a trainer uses the data module")
@@ -125,6 +169,11 @@ class DataModule(_DataModule):
             trainer.callbacks = [_CheckPadding(), *trainer.callbacks]
         if stage != "fit":
             return
+        if self._dataset is None:
+            raise InvalidError("cannot fit: give the DataModule a dataset as its first argument")
+        if self._evaluation_datasets["val_dataloader"] is not None and trainer.limit_val_batches:
+            # Lightning may ask for this loader only after some epochs, which is too late to refuse.
+            self._evaluation_loader("val_dataloader")
         options: dict[str, Any] = self._options | {"ignore_padding": True}
         loader_class = _Loader
         if trainer.overfit_batches:
@@ -137,6 +186,13 @@ class DataModule(_DataModule):
     def train_dataloader(self) -> DataLoader:
         # Lightning fetches ahead only from loaders without a length, so the position is exact.
         return self.loader
+
+    def _evaluation_loader(self, hook: str) -> DataLoader:
+        options = {
+            name: value for name, value in self._options.items() if name not in _TRAINING_OPTIONS
+        }
+        dataset = self._evaluation_datasets[hook]
+        return DataLoader(dataset, group=self.group, padding=False, **options)
 
 
 class _CheckPadding(_Callback):
@@ -156,6 +212,8 @@ def _end_passes(trainer: Any, loaders: Any) -> None:
     for loader in _package_of(trainer).utilities.CombinedLoader(loaders).flattened:
         if isinstance(loader, DataLoader):
             loader._padding.end_pass()
+            if trainer.sanity_checking:  # which may not have asked for a second batch
+                loader._padding.check()
 
 
 class _TrackLoader(_Callback):
@@ -252,6 +310,7 @@ class _Loader(DataLoader):
             )
 
     def __iter__(self) -> Iterator[Any]:
+        position = self._pipeline.progress.start.position
         batches = super().__iter__()
         for batch in batches:
             state = self._state()
@@ -259,7 +318,7 @@ class _Loader(DataLoader):
                 next(batches, None)
                 state["last_step_interrupted"] = True
             else:
-                state["position"] -= self.global_batch_size
+                state["position"], position = position, state["position"]
             self.state_before_step = state
             yield batch
 

@@ -25,6 +25,7 @@ from .._types import require_positive
 from .cache import Hints, LoopTimer, agree_on_owners
 from .epochs import EpochCheck
 from .failures import Failure, OutOfStepError, break_cycle
+from .hooks import make_logged_means_exact
 from .job import Job
 from .layout import Layout
 from .order import Component, components_of, continued
@@ -48,7 +49,8 @@ class DataLoader:
     All ranks get the same number of batches, and the batches of a step have the same size, so that
     no collective waits forever. The last step of an epoch may therefore repeat some samples, but
     always fewer than there are ranks. For example, if 10 samples remain for 4 ranks, each rank gets
-    3 samples, and 2 of these 12 are repeats. `padding` marks the repeats.
+    3 samples, and 2 of these 12 are repeats. `padding` marks the repeats. With `padding=False`,
+    there are no repeats, and the ranks instead get 3, 3, 2 and 2 samples.
 
     If the caller leaves an iteration early, with `break` or Ctrl-C, the next iteration of a
     shuffled loader is the next epoch, unless `set_epoch` selects another epoch. Until the next
@@ -104,9 +106,17 @@ class DataLoader:
             Pass this argument if some ranks do not create the loader, such as the middle stages of
             a pipeline.
         drop_last: Omit the last step of an epoch unless all of that step's batches are full.
+        padding: Allow repeated samples. With False, a pass has each sample exactly once, and the
+            ranks' last batches may differ in size by one, so `all_gather` and accelerate's
+            `gather_for_metrics` cannot gather their rows. The ranks still take equally many steps:
+            if the last step has too few samples, it takes some from the step before it. That is
+            impossible if the batch size is 1 and the ranks do not divide the samples, or if there
+            are fewer samples than ranks. Creating the loader then fails, as does loading a state
+            with such a rest of an epoch. A bad sample fails its batch, like an error of
+            `collate_fn`.
         ignore_padding: Allow a pass without `shuffle` that neither reads `padding` nor steps an
-            optimizer of PyTorch. Pass this if the pass computes no metric, for example because it
-            only fills a cache.
+            optimizer of PyTorch for its first batch. Pass this if repeats do no harm, as in a
+            training loop that accumulates gradients, uses `GradScaler` or fetches batches ahead.
         window: The number of bytes to shuffle at a time, for tar, JSON Lines, Parquet or token
             files that are larger than the cache. The datasets of a mixture share the window. The
             nodes fetch the next window while the job reads the current window, so use at most a
@@ -137,7 +147,8 @@ class DataLoader:
         RevisionMismatchError: The peers have different samples, and cannot move to one revision.
         InvalidError: The peers differ in something else that determines the batches, such as
             `seed`. Or `group` is missing, or an option cannot be used with the dataset. Or a
-            `Mixture` that is not shuffled would never read some of its samples.
+            `Mixture` that is not shuffled would never read some of its samples. Or `padding` is
+            False, but the samples cannot be divided or `max_bad_samples` is set.
     """
 
     _informs_accelerate = True
@@ -153,6 +164,7 @@ class DataLoader:
         group: dist.ProcessGroup | None = None,
         peers: dist.ProcessGroup | None = None,
         drop_last: bool = False,
+        padding: bool = True,
         ignore_padding: bool = False,
         window: int | None = None,
         local: bool = False,
@@ -179,6 +191,7 @@ class DataLoader:
             batch_size=1 if batch_size is None else operator.index(batch_size),
             ranks=self._job.ranks,
             drop_last=bool(drop_last),
+            padding=bool(padding),
             local=bool(local),
             max_bad_samples=_count(max_bad_samples),
         )
@@ -198,6 +211,8 @@ class DataLoader:
             layout = self._pipeline.plan.layout
             self._owners = agree_on_owners(self._job, layout)
             self._agree_on(lambda: self._build(layout))
+        if not padding and self._job.ranks > 1:
+            make_logged_means_exact()
 
     @property
     def dataset(self) -> Any:
@@ -231,10 +246,12 @@ class DataLoader:
         to replace bad samples. A batch can consist entirely of padding. Code that fetches batches
         ahead of their use must read this property right after it fetches each batch.
 
-        Without `shuffle`, a pass whose last step has padding on any rank raises `InvalidError` at
-        its end, on each rank that has neither read this property nor stepped an optimizer during
-        the pass. A loop that stops by counting the batches gets the error from its next pass, or
-        else the process fails at exit. See also `ignore_padding`.
+        Without `shuffle`, if the last step of a pass has padding on any rank, the loop must have
+        read this property or stepped an optimizer when it asks for its second batch. Otherwise,
+        every rank raises `InvalidError` then. Calling `gather_for_metrics` or training under
+        accelerate or Lightning also counts. A pass of one batch gets the error at its end or, if
+        the loop stops by counting the batches, the process fails at exit. See also the arguments
+        `padding` and `ignore_padding`.
         """
         return torch.from_numpy(self._padding.read())
 
@@ -314,7 +331,8 @@ class DataLoader:
 
         Raises:
             InvalidError: The state has other samples, another order or another global batch size,
-                or the peers have different states.
+                or the peers have different states. Or `padding` is False, and the rest of the
+                epoch cannot be divided among the ranks.
             IncompatibleError: This version of kvd does not support the format of the state.
             UnknownRevisionError: The cache does not have one of the state's revisions.
         """
@@ -384,6 +402,9 @@ class DataLoader:
         if not self._allows_omissions:
             layout.root.check_complete(self._options.shuffle)
         plan = Plan(layout, self._options, self._job.rank, self._owners, components)
+        plan.check_divisible(Cursor(0, 0))
+        if restored:
+            plan.check_divisible(restored)
         progress = Progress(plan.size, self._options.shuffle, restored, is_extended)
         options = self._torch_options | {"collate_fn": self._collate}
         return _Pipeline(plan, progress, self._job.is_leader, options)
@@ -468,6 +489,11 @@ def _check_options(options: Options, torch_options: Mapping[str, Any]) -> None:
         )
     if options.shuffle and torch_options.get("generator") is not None:
         raise InvalidError("a generator would not affect the order; pass seed= instead")
+    if options.max_bad_samples and not options.padding:
+        raise InvalidError(
+            "max_bad_samples cannot be used with padding=False, because the replacements of bad "
+            "samples are repeats; omit one of them, or leave the bad samples out with a Subset"
+        )
     if options.window is None:
         return
     if options.window < 1 or not options.shuffle:
@@ -603,6 +629,7 @@ class _Pass(Iterator[Any]):
                 "cannot continue an iteration after set_epoch, load_state_dict or another "
                 "iteration over the same loader; create a new iterator, or a second loader"
             )
+        self._padding.check()
         # PyTorch's iterator would skip a batch that fails, so it is kept only after a success.
         batches, self._batches = self._batches, None
         with pipeline.timer.waiting():
@@ -622,7 +649,6 @@ class _Pass(Iterator[Any]):
 
     def _begin(self, pipeline: _Pipeline) -> None:
         plan, progress = pipeline.plan, pipeline.progress
-        self._padding.check_previous_pass()
         self._start = progress.start
         self._steps = range(plan.steps(self._start))
         self._token = progress.begin()
@@ -632,7 +658,7 @@ class _Pass(Iterator[Any]):
         has_padding = bool(self._steps and plan.unpadded(self._start, self._steps[-1]))
         self._padding.begin_pass(has_padding)
         if self._informs_accelerate:
-            self._accelerate = AcceleratePass(self._padding)
+            self._accelerate = AcceleratePass(self._padding, self._gathers_step)
             weakref.finalize(self, self._accelerate.close)  # the caller may abandon the pass
 
     def _end(self, pipeline: _Pipeline) -> None:
@@ -678,7 +704,6 @@ class _Pass(Iterator[Any]):
         mask[batch.replaced] = True
         self._padding.begin_batch(mask, is_last)
         if is_last and self._accelerate:
-            remainder = plan.unpadded(self._start, step) if self._gathers_step else 0
-            self._accelerate.reach_end(remainder, self._gathers_step and not batch.replaced)
+            self._accelerate.reach_end(plan.unpadded(self._start, step), bool(batch.replaced))
         self._steps = self._steps[1:]
         pipeline.progress.advance(plan.after(self._start, step + 1), is_last)

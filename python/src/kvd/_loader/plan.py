@@ -28,6 +28,7 @@ class Options:
     batch_size: int
     ranks: int
     drop_last: bool
+    padding: bool
     local: bool
     max_bad_samples: int
 
@@ -59,6 +60,10 @@ class Plan:
     order. If `owners` is given, each instead takes the samples that its host caches. *Padding*
     extends the last step to a multiple of the number of ranks, by repeating the first samples of
     the epoch.
+
+    Without padding, the first ranks get one sample more than the others in the last step. If that
+    step has fewer samples than there are ranks, it *borrows* one for each rank from the step before
+    it. For example, 2 ranks with a batch size of 4 divide 9 samples as 3 + 3, and then 2 + 1.
     """
 
     def __init__(
@@ -87,21 +92,42 @@ class Plan:
                 f"{options.global_batch_size}; use a smaller batch_size"
             )
 
+    def check_divisible(self, start: Cursor) -> None:
+        """Raise `InvalidError` if a pass has too few samples for all ranks to take each step."""
+        samples, ranks = self._end(start) - start.position, self.options.ranks
+        if samples >= self.steps(start) * ranks:
+            return
+        remedy = "a batch_size of at least 2" if samples > ranks else "fewer ranks"
+        which = "remaining samples" if start.position else "samples"
+        raise InvalidError(
+            f"cannot divide {samples} {which} among {ranks} ranks without padding, because the "
+            f"ranks would take different numbers of steps; use {remedy}, or use a loader with "
+            "padding=True and leave out what loader.padding marks"
+        )
+
     def steps(self, start: Cursor) -> int:
         """Return the number of batches that each rank gets in a pass."""
         return len(range(start.position, self._end(start), self.options.global_batch_size))
 
     def after(self, start: Cursor, steps: int) -> Cursor:
         """Return the cursor after some steps of a pass."""
-        position = start.position + steps * self.options.global_batch_size
+        position = int(self._firsts(start, np.array(steps)))
         return Cursor(start.epoch, position if position < self._end(start) else self.size)
 
+    def batch_sizes(self, start: Cursor, steps: range) -> Indices:
+        """Return the sizes of this rank's batches. Only the last two of a pass can be short."""
+        _, sizes = self._own_spans(start, steps)
+        return sizes
+
     def ids(self, start: Cursor, steps: range) -> Indices:
-        """Return this rank's batches, end to end. Only the last of a pass can be short."""
+        """Return this rank's batches, end to end."""
         if self._owners is None:
             return self._ids_at(start.epoch, self._own_positions(start, steps))
-        # A step with padding is divided as usual, so that the padding keeps its places.
-        count = len(steps) - bool(self.unpadded(start, steps[-1]))
+        # A step with padding is divided as usual, so that the padding keeps its places. So is a
+        # step whose batches differ in size.
+        _, (last_size,) = self._spans(start, steps[-1:])
+        is_irregular = self.unpadded(start, steps[-1]) or last_size % self.options.ranks
+        count = len(steps) - bool(is_irregular)
         ids = self._ids_at(start.epoch, self._all_positions(start, steps[:count]))
         sources, indices = self.layout.locate(ids)
         owners = np.empty(len(ids), np.uint16)
@@ -143,27 +169,45 @@ class Plan:
         left = self.size - start.position
         if self.options.drop_last:
             return self.size - left % self.options.global_batch_size
-        return self.size + -left % self.options.ranks
+        if self.options.padding:
+            return self.size + -left % self.options.ranks
+        return self.size
 
-    def _firsts(self, start: Cursor, steps: range) -> Indices:
-        """Return the position in the epoch at which each step begins."""
+    def _firsts(self, start: Cursor, numbers: Indices) -> Indices:
+        """Return the position in the epoch at which each step begins, or else the pass ends."""
+        step_size, ranks, end = self.options.global_batch_size, self.options.ranks, self._end(start)
+        firsts = np.minimum(start.position + numbers * step_size, end)
+        borrows = (firsts < end) & (end - firsts < ranks)
+        return np.where(borrows, firsts - ranks, firsts)
+
+    def _spans(self, start: Cursor, steps: range) -> tuple[Indices, Indices]:
+        """Return the first position and the size of each step."""
         numbers = np.arange(steps.start, steps.stop, steps.step)
-        return start.position + numbers * self.options.global_batch_size
+        firsts = self._firsts(start, numbers)
+        return firsts, self._firsts(start, numbers + 1) - firsts
+
+    def _own_spans(self, start: Cursor, steps: range) -> tuple[Indices, Indices]:
+        """Return the first position and the size of this rank's part of each step."""
+        firsts, sizes = self._spans(start, steps)
+        shares, extras = np.divmod(sizes, self.options.ranks)
+        before = self._rank * shares + np.minimum(self._rank, extras)
+        return firsts + before, shares + (self._rank < extras)
 
     def _all_positions(self, start: Cursor, steps: range) -> Indices:
-        offsets = np.arange(self.options.global_batch_size)
-        positions: Indices = np.add.outer(self._firsts(start, steps), offsets).ravel()
-        return positions[positions < self._end(start)]
+        return _positions_in(*self._spans(start, steps))
 
     def _own_positions(self, start: Cursor, steps: range) -> Indices:
-        firsts = self._firsts(start, steps)
-        offsets = np.arange(self.options.batch_size)
-        sizes = np.minimum((self._end(start) - firsts) // self.options.ranks, len(offsets))
-        positions: Indices = np.add.outer(firsts + self._rank * sizes, offsets)
-        return positions[np.greater.outer(sizes, offsets)]
+        return _positions_in(*self._own_spans(start, steps))
 
     def _ids_at(self, epoch: int, positions: Indices) -> Indices:
         positions = positions % self.size  # padding wraps around
         if not self.options.shuffle:
             return self.layout.root.ids(positions)
         return self._order.ids(epoch * self.size + positions)
+
+
+def _positions_in(firsts: Indices, sizes: Indices) -> Indices:
+    """Return the positions of some spans, end to end."""
+    offsets = np.arange(sizes.max(initial=0))
+    positions: Indices = np.add.outer(firsts, offsets)
+    return positions[np.greater.outer(sizes, offsets)]

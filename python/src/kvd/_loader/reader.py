@@ -82,7 +82,8 @@ class Reader(torch.utils.data.Dataset[Any]):
     PyTorch gives tasks to its workers in turn, so a worker knows which it will get next. Only speed
     depends on that: after any other task, it starts again from there.
 
-    It always replaces bad samples. Only the training process knows whether there are too many.
+    If padding is allowed, it always replaces bad samples. Only the training process knows whether
+    there are too many.
     """
 
     def __init__(self, plan: Plan, workers: int) -> None:
@@ -122,17 +123,21 @@ class Reader(torch.utils.data.Dataset[Any]):
             yield from self._read_segment(start, steps[first : first + length])
 
     def _read_segment(self, start: Cursor, steps: range) -> Iterator[Batch]:
-        plan, batch_size = self._plan, self._plan.options.batch_size
+        plan = self._plan
         ids = plan.ids(start, steps)
         for read_ahead in self._read_aheads.values():  # this segment may not have all sources
             read_ahead.expect(ids[:0], share=0)
         stream = Stream(plan.layout, ids, self._read_aheads, plan.options.window)
-        for number, step in enumerate(steps):
-            part = stream.take(batch_size)
-            if part.errors:
-                yield self._replace_bad(Task(start, step), ids[number * batch_size :], part)
-            else:
+        for step, size in zip(steps, plan.batch_sizes(start, steps).tolist(), strict=True):
+            part = stream.take(size)
+            if not part.errors:
                 yield Batch(part.samples, [], [])
+            elif plan.options.padding:
+                yield self._replace_bad(Task(start, step), ids, part)
+            else:
+                advice = "a pass without padding cannot replace it, so leave it out with a Subset"
+                yield Batch(None, [], [], _describe(part.errors[0][1], advice).failure)
+            ids = ids[size:]
 
     def _replace_bad(self, task: Task, ids: Indices, part: Part) -> Batch:
         """Return the batch of `part`, whose IDs are at the start of `ids`."""
