@@ -8,7 +8,6 @@ import io
 import itertools
 import json
 import math
-import operator
 import os
 import re
 import zipfile
@@ -18,7 +17,7 @@ from typing import Any
 
 import torch
 import transformers
-from accelerate.utils import gather, pad_across_processes, recursively_apply
+from accelerate.utils import gather, pad_across_processes, recursively_apply, send_to_device
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
@@ -108,7 +107,8 @@ class Trainer(transformers.Trainer):
     Args:
         train_loader: Replaces `train_dataset`, `data_collator` and the arguments that begin with
             `dataloader_`. Evaluation also uses the loader's `collate_fn`, `max_bad_samples` and
-            options for workers. Batches are passed to the model unchanged, with all their columns.
+            options for workers. Batches are passed to the model with all their columns.
+            `dataloader_pin_memory` does apply, unless the loader was given `pin_memory`.
         model, args, kwargs: As for `transformers.Trainer`.
 
     Raises:
@@ -141,6 +141,8 @@ class Trainer(transformers.Trainer):
         # The Trainer counts steps itself, and leaves a pass open after its last batch.
         train_loader._informs_accelerate = False
         train_loader._padding.must_be_read = False  # it fetches batches ahead of the optimizer
+        if self.args.dataloader_pin_memory:
+            train_loader._pin_by_default()
         self.train_loader = train_loader
         self.add_callback(_RecordState(train_loader))
 
@@ -162,7 +164,7 @@ class Trainer(transformers.Trainer):
 
     def get_train_dataloader(self) -> Any:
         batches = _TrainingBatches(self.train_loader)
-        return torch.utils.data.DataLoader(batches, collate_fn=operator.itemgetter(0))
+        return torch.utils.data.DataLoader(batches, collate_fn=lambda only: self._place(only[0]))
 
     def num_examples(self, dataloader: Any) -> int:
         if isinstance(getattr(dataloader, "dataset", None), _TrainingBatches):
@@ -208,7 +210,14 @@ class Trainer(transformers.Trainer):
             )
         limit = self.train_loader._options.max_bad_samples
         options = self.train_loader._torch_options | {"group": job.group, "max_bad_samples": limit}
-        return _EvaluationLoader(dataset, batch_size, self.data_collator, options)
+        return _EvaluationLoader(dataset, batch_size, self.data_collator, self._place, options)
+
+    def _place(self, batch: Any) -> Any:
+        """Move a batch to the device, as the loaders that accelerate has prepared do."""
+        accelerator = self.accelerator
+        if not accelerator.device_placement:
+            return batch
+        return send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)
 
     def _check_evaluation(self) -> None:
         """Read a batch of each evaluation, which could otherwise fail after hours of training."""
@@ -281,8 +290,14 @@ class _EvaluationLoader:
     """Whether the caller matches results with samples by their places, as with `predict`."""
 
     def __init__(
-        self, dataset: Any, batch_size: int, collate: Callable[[Any], Any], options: dict[str, Any]
+        self,
+        dataset: Any,
+        batch_size: int,
+        collate: Callable[[Any], Any],
+        place: Callable[[Any], Any],
+        options: dict[str, Any],
     ) -> None:
+        self._place = place
         self.dataset = dataset
         self.batch_size = batch_size
         self._samples = 0  # in the latest batch, or none if it is padding
@@ -306,7 +321,7 @@ class _EvaluationLoader:
                     "the log names it, so leave it out with a Subset"
                 )
             self._samples = 0 if self._loader.padding.item() else samples
-            yield batch
+            yield self._place(batch)
 
     def gather(self, result: torch.Tensor) -> torch.Tensor:
         """Concatenate the ranks' results for the latest step, without those of padding."""

@@ -14,15 +14,16 @@ A rank makes a *claim* by storing its epoch in the job's store, under a key that
 - Otherwise it is the rank's first, second, ... distinct epoch since the peers' latest collective.
 
 A rank that finds another epoch there adds its own. Each rank verifies its claims only when it is
-asked for the next batch. The step between has synchronized the ranks, so all raise the error, and
-none is left in a collective. A look makes no claim.
+asked for a batch after the next collective. That collective has synchronized the ranks, so all
+raise the error, and none is left in a later one. NCCL only queues a collective, so a rank first
+waits for its GPU. If no collective comes within `_INTERVAL` batches, or before the pass ends, a
+rank verifies its claims anyway, and perhaps only the slower rank raises. A look makes no claim.
 
 Gloo also counts point-to-point messages, so ranks can reach one sequence number in different
 epochs. A claim of the first kind is therefore deleted once it is verified, and the key of the
 second kind includes the number of earlier passes that had a collective.
 
-Other backends, such as NCCL, only queue a collective, so a rank can verify a claim before a slower
-one has seen it. With them, the latest claims stay in the store, and the slower rank raises.
+With other backends, the latest claims stay in the store, where a slower rank can still find them.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
@@ -54,19 +55,28 @@ class _Claim(NamedTuple):
 class EpochCheck:
     """One rank's part in the check. Without groups, there is nothing to check.
 
-    `groups` are by names that all their ranks use. That of all peers is `PEERS`.
+    `groups` are by names that all their ranks use. That of all peers is `PEERS`. `wait` returns
+    once the collectives that the caller has queued are complete.
     """
 
-    def __init__(self, groups: Mapping[str, dist.ProcessGroup], store: Any = None) -> None:
+    def __init__(
+        self,
+        groups: Mapping[str, dist.ProcessGroup],
+        store: Any = None,
+        wait: Callable[[], None] = lambda: None,
+    ) -> None:
         self._groups = groups
         self._store = store
+        self._wait = wait
         self._epoch = 0
         self._numbers_at_start: dict[str, int] = {}  # of the current pass
         self._has_had_collective = False  # of all peers, in the current pass
         self._passes_with_collectives = 0
         self._collective = ""
         self._epochs_since_collective: dict[int, int] = {}  # the place of each
-        self._claims: list[_Claim] = []
+        self._claims: list[_Claim] = []  # that are not yet verified
+        self._numbers_at_claims: dict[str, int] = {}
+        self._postponements = 0  # of their verification
         self._verified = collections.deque[str]()  # the keys of temporary claims, oldest first
         has_gloo = any(group.name() == "gloo" for group in groups.values())
         self._max_verified = 0 if has_gloo else _INTERVAL
@@ -85,6 +95,7 @@ class EpochCheck:
         if not self._groups or not is_due:
             return
         numbers = self._sequence_numbers()
+        self._numbers_at_claims = numbers
         for name, number in numbers.items():
             if number > self._numbers_at_start[name]:
                 self._publish(f"step/{name}/{number}", is_temporary=True)
@@ -93,18 +104,19 @@ class EpochCheck:
         elif batches <= 2:
             self._publish(self._key_of_pass(numbers[PEERS]), is_temporary=False)
 
-    def verify(self) -> None:
-        """Raise `InvalidError` if a peer has claimed another epoch, and so on until `resolve`."""
-        while self._claims:
-            claim = self._claims.pop()
-            with contextlib.suppress(dist.DistError):
-                epochs = self._setdefault(claim)
-                if epochs != claim.epoch:
-                    self._conflict = epochs
-                elif claim.is_temporary:
-                    self._verified.append(claim.key)
-                if len(self._verified) > self._max_verified:
-                    self._store.delete_key(self._verified.popleft())
+    def verify(self, is_end: bool = False) -> None:
+        """Raise `InvalidError` if a peer has claimed another epoch, and so on until `resolve`.
+
+        `is_end` says that the caller has asked for a batch after the last one of a pass.
+        """
+        if self._claims:
+            if self._sequence_numbers() != self._numbers_at_claims:
+                self._wait()
+                self._verify_claims()
+            elif is_end or self._postponements == _INTERVAL:
+                self._verify_claims()
+            else:
+                self._postponements += 1
         if self._conflict:
             raise InvalidError(
                 f"the ranks are in the epochs {self._conflict}, so their samples overlap; change "
@@ -115,6 +127,19 @@ class EpochCheck:
     def resolve(self) -> None:
         """Note that the caller has selected an epoch."""
         self._conflict = ""
+
+    def _verify_claims(self) -> None:
+        self._postponements = 0
+        while self._claims:
+            claim = self._claims.pop()
+            with contextlib.suppress(dist.DistError):
+                epochs = self._setdefault(claim)
+                if epochs != claim.epoch:
+                    self._conflict = epochs
+                elif claim.is_temporary:
+                    self._verified.append(claim.key)
+                if len(self._verified) > self._max_verified:
+                    self._store.delete_key(self._verified.popleft())
 
     def _key_of_pass(self, number: int) -> str:
         collective = f"{self._passes_with_collectives}/{number}"
@@ -127,6 +152,8 @@ class EpochCheck:
 
     def _publish(self, key: str, is_temporary: bool) -> None:
         claim = _Claim(key, str(self._epoch), is_temporary)
+        if claim in self._claims:
+            return
         # The rank that serves the store may already have finished the job.
         with contextlib.suppress(dist.DistError):
             epochs = self._setdefault(claim).split(_SEPARATOR)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
+import torch
 import torch.distributed as dist
 
 from .._datasets.base import placement
@@ -13,6 +16,8 @@ from .._errors import InvalidError, RevisionMismatchError
 from .epochs import PEERS, EpochCheck
 
 T = TypeVar("T")
+
+_NCCL = "cuda:nccl"  # in the configuration of a group
 
 
 class Job:
@@ -59,17 +64,31 @@ class Job:
         """Return the result of `call` on each peer. If it fails on one, all raise an error."""
         if len(self.members) == 1:
             return [call()]
-        outcomes: list[Any] = [None] * len(self.members)
         try:
             result = call()
         except Exception as error:
-            dist.all_gather_object(outcomes, (None, repr(error)), self._peers)
+            self._all_gather((None, repr(error)))
             raise
-        dist.all_gather_object(outcomes, (result, None), self._peers)
+        outcomes = self._all_gather((result, None))
         for rank, (_, failure) in zip(self.members, outcomes, strict=True):
             if failure:
                 raise InvalidError(f"the loader failed on rank {rank}: {failure}")
         return [result for result, _ in outcomes]
+
+    def _all_gather(self, value: object) -> list[Any]:
+        assert self._peers
+        values: list[Any] = [None] * len(self.members)
+        # PyTorch sends objects through the CPU if the group can, and else through the current GPU.
+        needs_gpu = dist.get_backend_config(self._peers) == _NCCL
+        with torch.cuda.device(_gpu_of(self._peers)) if needs_gpu else contextlib.nullcontext():
+            dist.all_gather_object(values, value, self._peers)
+        return values
+
+    def _wait_for_collectives(self) -> None:
+        """Wait for the collectives that NCCL has queued on the caller's stream."""
+        for group in self.group, self._peers:
+            if group and _NCCL in dist.get_backend_config(group) and torch.cuda.is_initialized():
+                torch.cuda.current_stream(_gpu_of(group)).synchronize()
 
     def epoch_check(self) -> EpochCheck:
         """Return a new check that all peers share. It is a collective."""
@@ -83,7 +102,7 @@ class Job:
         name = self.gather(uuid.uuid4)[0]
         shared = dist.distributed_c10d._get_default_store()
         store = dist.PrefixStore(f"kvd/{name}", shared)  # type: ignore[attr-defined]
-        return EpochCheck(groups, store)
+        return EpochCheck(groups, store, self._wait_for_collectives)
 
     def check_equal(self, states: Sequence[Mapping[str, Any]]) -> None:
         """Raise an error unless the peers' states describe the same batches."""
@@ -104,3 +123,17 @@ class Job:
                         "ranks the same dataset, arguments and state, or pass peers= if only some "
                         "of them load this data"
                     )
+
+
+def _gpu_of(group: dist.ProcessGroup) -> int:
+    """Return the GPU with which this rank takes part in a group.
+
+    The current GPU is 0 in every process that has not selected one, so it cannot decide alone.
+    """
+    if group.bound_device_id is not None:
+        return group.bound_device_id.index
+    count = torch.cuda.device_count()
+    if not torch.cuda.is_initialized():
+        return int(os.environ.get("LOCAL_RANK", dist.get_rank())) % count
+    in_use = (gpu for gpu in range(count) if torch._C._cuda_hasPrimaryContext(gpu))
+    return torch.cuda.current_device() or next(in_use, 0)

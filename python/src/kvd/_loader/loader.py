@@ -65,9 +65,9 @@ class DataLoader:
     `InvalidError` until `set_epoch` is called.
 
     If some ranks take more batches than others, or the ranks select different epochs, their samples
-    would overlap. A rank then raises `InvalidError` within 2 to 33 steps, provided that `group` or
-    `peers` has had a collective. To avoid the error, call `torch.distributed.barrier` and then
-    `set_epoch` on all ranks.
+    would overlap. The ranks then raise `InvalidError`, provided that `group` or `peers` has had a
+    collective. If every step has a collective, the error comes within 2 to 33 steps. To avoid the
+    error, call `torch.distributed.barrier` and then `set_epoch` on all ranks.
 
     A *bad sample* is a sample that its dataset fails to decode or transform, such as a truncated
     JPEG file. The loader replaces a bad sample with another sample, and marks the replacement in
@@ -83,9 +83,10 @@ class DataLoader:
     samples in the dataset's transform, and not in `collate_fn`, so that the loader can skip them.
 
     Creating the loader and calling `load_state_dict` are collectives, so all `peers` must make
-    these calls. With NCCL, call `torch.cuda.set_device` first. Peers that list a dataset while it
-    is changing can get different revisions. In a cluster, the loader then moves all peers to the
-    first peer's revisions, as `load_state_dict` would.
+    these calls. With NCCL, they run on the `device_id` of `init_process_group`, or else on the GPU
+    that the process has selected or used, or else on that of `LOCAL_RANK`. Peers that list a
+    dataset while it is changing can get different revisions. In a cluster, the loader then moves
+    all peers to the first peer's revisions, as `load_state_dict` would.
 
     Args:
         dataset: Any map-style dataset. The loader finds kvd's datasets inside a `Mixture`,
@@ -409,6 +410,12 @@ class DataLoader:
         options = self._torch_options | {"collate_fn": self._collate}
         return _Pipeline(plan, progress, self._job.is_leader, options)
 
+    def _pin_by_default(self) -> None:
+        """Pin the batches of later passes, unless the creator has chosen `pin_memory`."""
+        if "pin_memory" not in self._torch_options:
+            self._torch_options["pin_memory"] = True
+            self._pipeline.replace_workers(pin_memory=True)
+
     def _agree_on(self, prepare: Callable[[], _Pipeline]) -> None:
         """Use the result of `prepare`, if all peers succeed and get the same batches."""
         pipeline: _Pipeline
@@ -553,7 +560,8 @@ class _Pipeline:
             self._options["worker_init_fn"] = start
         self.replace_workers()
 
-    def replace_workers(self) -> None:
+    def replace_workers(self, **changed_options: Any) -> None:
+        self._options |= changed_options
         reader = Reader(self.plan, self._options["num_workers"])
         self._loader = torch.utils.data.DataLoader(
             reader, batch_sampler=self._tasks, **self._options
@@ -618,7 +626,7 @@ class _Pass(Iterator[Any]):
                 "fewer than the others; raise the error in the dataset's transform, where "
                 "max_bad_samples can skip the sample, or handle it inside collate_fn"
             )
-        pipeline.epoch_check.verify()
+        pipeline.epoch_check.verify(is_end=self._token is not None and not self._steps)
         if self._token is None:
             self._begin(pipeline)
         if not self._steps:
