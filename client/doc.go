@@ -27,8 +27,8 @@
 // under two keys.
 //
 // [Client.List] scans a prefix, or the range between [StartAt] and [EndBefore].
-// [Client.DeletePrefix] removes all keys with a prefix. [Client.FS] presents the keys as an
-// [io/fs.FS].
+// [Client.UploadPrefix], [Client.CopyPrefix], [Client.RenamePrefix] and [Client.DeletePrefix] change
+// whole directories. [Client.FS] presents the keys as an [io/fs.FS].
 //
 // [Client.PutMany], [Client.GetMany] and [Client.DeleteMany] take a batch of keys. GetMany and
 // [Client.GetInto] can store values in the caller's buffer, and [Client.RegisterMemory] lets an

@@ -101,9 +101,8 @@ func IfSourceVersion(version uint64) WriteOption { return WriteOption{core.IfSou
 // atomically. For example, Copy(ctx, key, key, ContentType("text/plain")) sets a new content type.
 // If another write to the key intervenes, Copy starts over instead of undoing that write.
 //
-// If only the origin has the value, the copy is normally made later inside the origin, when the
-// change is uploaded. If another program changes src in the origin before then, the copy is lost:
-// reading dst returns [ErrChanged], and uploads stop until someone runs "kvctl resolve".
+// If only the origin has a large value, the origin copies it, and Copy waits for that. If another
+// program replaces src meanwhile, Copy returns [ErrOutcomeUnknown].
 //
 // In a writable namespace with an origin, copying a key onto itself without setting an attribute
 // changes only the modification time, and only in the cluster.

@@ -171,6 +171,22 @@ func (j *job) record(name string, size int64, err error) {
 	}
 }
 
+// treeOptions returns the options with which a transfer of the SDK reports to the job.
+func (j *job) treeOptions() core.TreeOptions {
+	return core.TreeOptions{
+		Planned:  func(_ int, bytes int64) { j.progress.addTotal(uint64(bytes)) },
+		Advanced: func(bytes int64) { j.progress.add(uint64(bytes)) },
+		Finished: func(r core.FileResult) {
+			if r.Unchanged {
+				r.Err = errUnchanged
+			} else if r.Skipped != "" {
+				r.Err = skipError(r.Skipped)
+			}
+			j.record(r.Source, r.Size, r.Err)
+		},
+	}
+}
+
 // recordDeleted counts keys that were deleted outside of a task, and the size of their values.
 func (j *job) recordDeleted(keys, bytes int64) {
 	j.mu.Lock()

@@ -5,9 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
+	"sync"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -17,9 +18,8 @@ import (
 
 const transferHelp = `
 
-A large value is not transferred, except between two URLs in a cluster, because
-the URLs may belong to different jobs. Within one job, avoid the transfer by
-naming the job's directory with -n, as in kvctl -n s3://bucket/runs cp 100 best.`
+A large value is not transferred, except between two URLs in a cluster if it was
+written recently, because the URLs may belong to different jobs.`
 
 func newCp(s *settings) *cobra.Command {
 	return newCopyCommand(s, false, &cobra.Command{
@@ -33,8 +33,8 @@ With --prefix, copy every key that starts with SOURCE, and replace that part of
 the key with DESTINATION. For example, kvctl cp --prefix a/ b/ copies a/x to
 b/x. Each key is copied atomically, but the set of keys is not. Keys that
 already match are not written again, so a second run resumes the first. In a
-bucket, such a key is written again if it is out of order, unless you pass
---if-absent.` +
+bucket, such a key is written again if it is out of order, and a key that may
+mark replaced keys as complete is deleted first, unless you pass --if-absent.` +
 			literalHelp + transferHelp + uploadHelp,
 		Example: `  kvctl cp s3://bucket/runs/100 s3://bucket/runs/best
   kvctl cp ckpt/200 ckpt/best --if-version 41
@@ -92,20 +92,13 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 		if flags.Changed("if-source-version") && *sourceVersion == 0 {
 			return usagef("--if-source-version 0: version 0 means that the key is absent, so there is nothing to copy")
 		}
-		c := copier{
-			rename:    rename,
-			opts:      append(opts, core.IfSourceVersion(*sourceVersion)),
-			modifies:  slices.ContainsFunc([]string{"ttl", "content-type", "metadata"}, flags.Changed),
-			ifAbsent:  write.ifAbsent,
-			unordered: len(s.targets) > 0 && !s.isLocal(),
-			flush:     s.flushTargets,
-		}
+		opts = append(opts, core.IfSourceVersion(*sourceVersion))
 		if !rename && len(s.targets) > 0 {
 			s.targets = []string{dst} // a copy does not change its source, and must not wait for its job
 		}
 		if !*prefix {
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, sdk *core.Client) error {
-				info, err := c.copySingle(ctx, sdk, []byte(src), []byte(dst))
+				info, err := s.copyKey(ctx, sdk, rename, []byte(src), []byte(dst), opts)
 				if err == nil {
 					err = s.awaitUploads(ctx, sdk)
 				}
@@ -119,75 +112,63 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 			return usagef(
 				"--prefix cannot be combined with --if-version or --if-source-version, because each key has its own version")
 		}
-		// Otherwise the command could overwrite keys that it has yet to copy, or copy its own output.
-		if strings.HasPrefix(src, dst) || strings.HasPrefix(dst, src) {
-			return usagef("prefixes %q and %q overlap; go through a third prefix that overlaps neither", src, dst)
-		}
-		verb := "copied"
-		if rename {
-			verb = "moved"
-		}
-		found := false
-		err = s.runJob(cmd, verb, func(j *job) error {
-			if j.client.WritesBack() {
-				if err := c.checkBoundaries(j.client, src, dst); err != nil {
-					return err
-				}
-				items, err := c.listSources(j, src, *skipInvalid)
-				if err != nil {
-					return err
-				}
-				if err := literal.mode().CheckCopy(items, []byte(src), []byte(dst)); err != nil {
-					return withLiteralRemedy(err)
-				}
-				found = len(items) > 0
-				return c.inOrder(j, items, src, dst)
-			}
-			return j.forEachKey(src, func(it kvd.Item) error {
-				found = true
-				target := append([]byte(dst), it.Key[len(src):]...)
-				return j.start(string(it.Key), it.Size, func() error {
-					defer j.progress.add(uint64(it.Size))
-					return c.resume(j.ctx, j.client, it.Key, target)
-				})
-			})
-		})
-		if err == nil && !found {
-			return fmt.Errorf("%s: %w: no key starts with %q", cmd.Name(), kvd.ErrNotFound, src)
-		}
-		return err
+		tree := core.Tree{Source: src, Target: dst, Mode: literal.mode()}
+		return s.copyTree(cmd, rename, tree, opts, *skipInvalid)
 	}
 	return cmd
 }
 
-// copier copies or renames keys.
-type copier struct {
-	rename   bool
-	opts     []core.WriteOption
-	modifies bool // opts give the destination other attributes than the source
-	ifAbsent bool // opts forbid replacing the destination
-
-	unordered bool                                      // the source and the destination are separate targets
-	flush     func(context.Context, *core.Client) error // see flushTargets
-}
-
-func (c copier) copy(ctx context.Context, sdk *core.Client, src, dst []byte) (kvd.Info, error) {
-	if c.rename {
-		return sdk.Rename(ctx, src, dst, c.opts...)
+// copyTree copies or renames all keys with a prefix.
+func (s *settings) copyTree(
+	cmd *cobra.Command, rename bool, tree core.Tree, opts []core.WriteOption, skipInvalid bool,
+) error {
+	verb, transfer := "copied", (*core.Client).CopyTree
+	if rename {
+		verb, transfer = "moved", (*core.Client).RenameTree
 	}
-	return sdk.Copy(ctx, src, dst, c.opts...)
-}
-
-// copySingle copies or renames the only key of a command.
-func (c copier) copySingle(ctx context.Context, sdk *core.Client, src, dst []byte) (kvd.Info, error) {
-	if c.rename && c.unordered && !bytes.Equal(src, dst) { // Rename refuses equal keys
-		return c.renameUnordered(ctx, sdk, src, dst)
+	found := false
+	err := s.runJob(cmd, verb, func(j *job) error {
+		o := j.treeOptions()
+		o.Write = opts
+		o.KeepGoing = !j.client.WritesBack()
+		o.BeforeDelete = func() error { return s.flushTargets(j.ctx, j.client) }
+		if skipInvalid {
+			o.SkipInvalid = j.warnSkipped
+		}
+		_, err := transfer(j.client, j.ctx, j.client, tree, o)
+		found = j.counts != jobCounts{}
+		if errors.Is(err, core.ErrInvalidNames) && !rename {
+			return fmt.Errorf("%w, or pass --skip-invalid to do without them", err)
+		}
+		return withLiteralRemedy(err)
+	})
+	if err == nil && !found {
+		return fmt.Errorf("%s: %w: no key starts with %q", cmd.Name(), kvd.ErrNotFound, tree.Source)
 	}
-	return c.copy(ctx, sdk, src, dst)
+	return err
 }
 
-// renameUnordered is like Client.Rename, but deletes the source only once the bucket has the destination.
-func (c copier) renameUnordered(ctx context.Context, sdk *core.Client, src, dst []byte) (kvd.Info, error) {
+// copyKey copies or renames the only key of a command.
+func (s *settings) copyKey(
+	ctx context.Context, sdk *core.Client, rename bool, src, dst []byte, opts []core.WriteOption,
+) (kvd.Info, error) {
+	sdk = sdk.CacheListings(time.Minute) // the client is new, so this only saves asking twice about a key
+	var lookup sync.WaitGroup
+	if len(s.targets) > 0 && !s.isLocal() {
+		lookup.Go(func() { _, _ = sdk.Stat(ctx, src) }) // during the check; the copy reports any error
+	}
+	err := s.checkNotDirectory(ctx, sdk, string(dst))
+	lookup.Wait()
+	if err != nil {
+		return kvd.Info{}, err
+	}
+	if !rename {
+		return sdk.Copy(ctx, src, dst, opts...)
+	}
+	if len(s.targets) == 0 || s.isLocal() || bytes.Equal(src, dst) { // Rename refuses equal keys
+		return sdk.Rename(ctx, src, dst, opts...)
+	}
+	// The uploads of two targets have no order, so the source must stay until the bucket has the destination.
 	if err := sdk.CheckBoundary(src); err != nil {
 		return kvd.Info{}, err
 	}
@@ -196,11 +177,11 @@ func (c copier) renameUnordered(ctx context.Context, sdk *core.Client, src, dst 
 		return kvd.Info{}, err
 	}
 	defaults := []core.WriteOption{core.ModTime(source.ModTime), core.IfSourceVersion(source.Version)}
-	info, err := sdk.Copy(ctx, src, dst, slices.Concat(defaults, c.opts)...)
+	info, err := sdk.Copy(ctx, src, dst, slices.Concat(defaults, opts)...)
 	if err != nil {
 		return kvd.Info{}, err
 	}
-	if err := c.flush(ctx, sdk); err != nil {
+	if err := s.flushTargets(ctx, sdk); err != nil {
 		return kvd.Info{}, fmt.Errorf("%w; the source was not deleted", err)
 	}
 	_, err = sdk.Delete(ctx, src, core.IfUnchanged(source.Version))
@@ -211,127 +192,31 @@ func (c copier) renameUnordered(ctx context.Context, sdk *core.Client, src, dst 
 	return info, nil
 }
 
-// checkBoundaries fails if a boundary would stop the copy or rename of a prefix halfway.
-func (c copier) checkBoundaries(sdk *core.Client, src, dst string) error {
-	if err := sdk.CheckBoundaries([]byte(dst)); err != nil || !c.rename {
-		return err
-	}
-	return sdk.CheckBoundaries([]byte(src))
-}
+// directoryCheckTimeout keeps checkNotDirectory from delaying a write that the cluster can take during an outage.
+const directoryCheckTimeout = 3 * time.Second
 
-// listSources lists the keys with a prefix in the order of their writes. A rename fails if that
-// omits any names, because it would split the directory in two. So does a copy, unless skipInvalid is set.
-func (c copier) listSources(j *job, prefix string, skipInvalid bool) ([]kvd.Item, error) {
-	items, skipped, err := j.client.ListInWriteOrder(j.ctx, []byte(prefix), nil)
-	if err == nil && c.rename && skipped.Count > 0 {
-		return nil, fmt.Errorf("mv %q would leave behind %s that kvd cannot serve, such as %s; "+
-			"fix that in the bucket, or rename the directory there",
-			prefix, plural(uint64(skipped.Count), "name"), skipped.Example)
-	}
-	if err == nil && !skipInvalid && skipped.Count > 0 {
-		return nil, fmt.Errorf("cp %q would omit %s that kvd cannot serve, such as %s; "+
-			"fix that in the bucket, or pass --skip-invalid to do without them",
-			prefix, plural(uint64(skipped.Count), "name"), skipped.Example)
-	}
-	j.warnSkipped(skipped)
-	return items, err
-}
-
-// inOrder copies or renames the items of core.Client.ListInWriteOrder. It stops at the first error, because
-// a later item may mark the earlier ones as complete.
-func (c copier) inOrder(j *job, items []kvd.Item, src, dst string) error {
-	order := newCopyOrder(j, dst)
-	err := core.CopyOldestFirst(items, func(it *kvd.Item, inWave core.WriteOption) error {
-		one := copier{opts: append(slices.Clip(c.opts), inWave), modifies: c.modifies, ifAbsent: c.ifAbsent}
-		if c.rename {
-			// Only the version that is copied may be deleted, and the listing can name another.
-			source, err := j.client.Stat(j.ctx, it.Key)
-			if err != nil {
-				return fmt.Errorf("%q: %w", it.Key, err)
-			}
-			it.Version = source.Version
-			one.opts = append(one.opts, core.ModTime(it.ModTime), core.IfSourceVersion(source.Version))
-		}
-		err := one.resumeInOrder(j, order, it, append([]byte(dst), it.Key[len(src):]...))
-		if err != nil && !errors.Is(err, errUnchanged) {
-			return fmt.Errorf("%q: %w", it.Key, err)
-		}
-		if !c.rename {
-			j.record(string(it.Key), it.Size, err)
-			j.progress.add(uint64(it.Size))
-		}
+// checkNotDirectory refuses to create a key under a URL that has the name of a directory. Its author most likely
+// means to put a file into that directory, and the next such command would replace the first file.
+func (s *settings) checkNotDirectory(ctx context.Context, c *core.Client, key string) error {
+	if !core.IsURL(s.namespace) || strings.HasSuffix(key, "/") {
 		return nil
-	})
-	if err != nil || !c.rename {
-		return err
 	}
-	if err := c.flush(j.ctx, j.client); err != nil {
-		return err
+	needsBucket := len(s.targets) > 0 || s.isLocal()
+	if !needsBucket {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, directoryCheckTimeout)
+		defer cancel()
 	}
-	return j.client.DeleteNewestFirst(j.ctx, items, func(it kvd.Item) { j.recordDeleted(1, it.Size) })
-}
-
-// resumeInOrder is like resume for a copy, but replaces an equal destination that is out of order.
-func (c copier) resumeInOrder(j *job, order *copyOrder, source *kvd.Item, dst []byte) error {
-	err := c.resume(j.ctx, j.client, source.Key, dst)
-	if errors.Is(err, errUnchanged) {
-		inOrder, err := order.addEqual(source, dst)
-		if err != nil {
+	for _, err := range c.List(ctx, []byte(key+"/"), core.KeysOnly(), core.Delimiter([]byte("/")), core.Limit(1)) {
+		if needsBucket && core.Retryable(err) {
 			return err
 		}
-		if inOrder || c.ifAbsent {
-			return errUnchanged
+		if err != nil {
+			return nil // a writer need not be allowed to list
 		}
-		order.add(source, justWritten)
-		_, err = c.copy(j.ctx, j.client, source.Key, dst)
-		return err
+		if _, err := c.Stat(ctx, []byte(key)); errors.Is(err, kvd.ErrNotFound) {
+			return usagef("%s is a directory; add the name of an object", c.Origin()+c.Prefix()+key+"/")
+		}
 	}
-	order.add(source, justWritten)
-	return err
-}
-
-// resume is like copy, but recognizes a destination that an interrupted run has written. With
-// --if-absent, that would otherwise be a conflict.
-func (c copier) resume(ctx context.Context, sdk *core.Client, src, dst []byte) error {
-	version, err := c.copiedVersion(ctx, sdk, src, dst)
-	switch {
-	case err != nil:
-	case version == 0:
-		_, err = c.copy(ctx, sdk, src, dst)
-	case c.rename:
-		_, err = sdk.Delete(ctx, src, core.IfUnchanged(version))
-	default:
-		err = errUnchanged
-	}
-	if errors.Is(err, kvd.ErrNotFound) {
-		return skipError("deleted since it was listed")
-	}
-	return err
-}
-
-// copiedVersion returns the version of src if dst is already what copying it would produce, and 0
-// otherwise.
-func (c copier) copiedVersion(ctx context.Context, sdk *core.Client, src, dst []byte) (uint64, error) {
-	if c.modifies {
-		return 0, nil
-	}
-	to, err := sdk.Stat(ctx, dst, core.WithAttributes())
-	if errors.Is(err, kvd.ErrNotFound) {
-		return 0, nil
-	}
-	if err != nil {
-		return 0, err
-	}
-	from, err := sdk.Stat(ctx, src, core.WithAttributes())
-	if err != nil {
-		return 0, err
-	}
-	same := to.ETag == from.ETag && to.ContentType == from.ContentType && maps.Equal(to.Metadata, from.Metadata) &&
-		maps.Equal(to.Headers, from.Headers) && to.Expires.Equal(from.Expires)
-	// A rename keeps the modification time, which tells its result from an equal value that somebody
-	// else wrote.
-	if !same || (c.rename && !to.ModTime.Equal(from.ModTime)) {
-		return 0, nil
-	}
-	return from.Version, nil
+	return nil
 }

@@ -92,11 +92,7 @@ may be a completion marker.` +
 
 func deletePrefix(j *job, prefix string, literal literalFlag) error {
 	j.progress.setTotal(0)
-	deleteAll := j.client.DeleteAll
-	if literal {
-		deleteAll = j.client.DeleteAllLiteral
-	}
-	skipped, err := deleteAll(j.ctx, []byte(prefix), j.recordDeleted)
+	skipped, err := j.client.DeleteTree(j.ctx, []byte(prefix), literal.mode(), j.recordDeleted)
 	j.warnSkipped(skipped)
 	if errors.Is(err, kvd.ErrOutcomeUnknown) {
 		j.recordUnknownOutcome()

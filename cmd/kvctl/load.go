@@ -7,8 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
-	"os"
 	"path"
 	"slices"
 	"strings"
@@ -33,7 +31,11 @@ again, so a second run resumes the first.
 
 Symbolic links are followed in a directory, and skipped in an archive. If a file
 cannot be loaded, the command reports the file and leaves its key unchanged.
-Requires read and write permission.` + uploadHelp,
+Requires read and write permission.
+
+In a bucket, likely completion markers arrive after the rest of their directory,
+and only if no file has failed. Those are .metadata, _SUCCESS,
+commit_success.txt and the newest file of each directory.` + uploadHelp,
 		Example: `  kvctl load ./imagenet/train --prefix train/
   kvctl load shard-000.tar --prefix s3://bucket/extracted
   zcat shard-*.tar.gz | kvctl load -`,
@@ -50,11 +52,14 @@ Requires read and write permission.` + uploadHelp,
 			defer func() { _ = in.Close() }()
 			s.noteKeyPrefix(cmd, prefix)
 			return s.runJob(cmd, "loaded", func(j *job) error {
+				if in.isDir {
+					o := j.treeOptions()
+					o.KeepGoing = true
+					_, err := j.client.UploadTree(j.ctx, core.Tree{Source: args[0], Target: prefix, Mode: core.LiteralPrefix}, o)
+					return err
+				}
 				j.client = j.client.ForBulkWrites(j.ctx, []byte(prefix))
 				l := &loader{job: j, prefix: prefix}
-				if in.isDir {
-					return l.loadDir(args[0])
-				}
 				j.progress.setTotal(uint64(in.size))
 				return l.loadArchives(io.TeeReader(&contextReader{ctx: j.ctx, r: in}, j.progress))
 			})
@@ -70,7 +75,7 @@ func withoutQuery(url string) string {
 	return location
 }
 
-// loader stores each file as a value whose key is derived from the file's path.
+// loader stores each member of an archive as a value whose key is derived from the member's path.
 type loader struct {
 	*job
 	prefix string
@@ -78,80 +83,6 @@ type loader struct {
 	// copying its target's value, so the target must be in this set. Otherwise the link would get a
 	// value that did not come from the archive.
 	stored sync.Map
-	// group is set for a directory, whose files have no order. The large members of an archive keep theirs.
-	group *core.WriteGroup
-}
-
-func (l *loader) loadDir(dir string) error {
-	type file struct {
-		name string
-		size int64
-	}
-	var files []file
-	var total uint64
-	l.walk(dir, ".", ancestors(dir), func(name string, size int64) {
-		files = append(files, file{name, size})
-		total = total + uint64(size)
-		l.progress.note("found %d files so far", len(files))
-	})
-	l.progress.setTotal(total)
-	l.group = core.NewWriteGroup()
-	for _, f := range files {
-		key := l.prefix + f.name
-		err := l.start(key, f.size, func() error {
-			return direct.RepeatUpload(func() error { return l.storeFile(key, dir+"/"+f.name, f.size) })
-		})
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func (l *loader) storeFile(key, name string, size int64) error {
-	r, err := os.Open(name)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = r.Close() }()
-	return l.store(key, io.TeeReader(r, l.progress), size)
-}
-
-// ancestors returns the accessible directories above dir. Following a link to one of them would load
-// everything around dir as well.
-func ancestors(dir string) (all []fs.FileInfo) {
-	for child, _ := os.Stat(dir); ; {
-		dir += "/.."
-		parent, err := os.Stat(dir)
-		if err != nil || os.SameFile(parent, child) {
-			return all
-		}
-		all, child = append(all, parent), parent
-	}
-}
-
-// walk visits the regular files at or below the path given by name, following symbolic links. The
-// parents slice holds the ancestor directories and is used to detect link loops.
-func (l *loader) walk(dir, name string, parents []fs.FileInfo, visit func(name string, size int64)) {
-	info, err := os.Stat(dir + "/" + name)
-	switch {
-	case err != nil, l.ctx.Err() != nil:
-	case info.Mode().IsRegular():
-		visit(name, info.Size())
-	case !info.IsDir():
-		err = errNotRegular
-	case slices.ContainsFunc(parents, func(p fs.FileInfo) bool { return os.SameFile(p, info) }):
-		err = skipError("symbolic link loop")
-	default:
-		var entries []fs.DirEntry
-		entries, err = os.ReadDir(dir + "/" + name)
-		for _, e := range entries {
-			l.walk(dir, path.Join(name, e.Name()), append(parents, info), visit)
-		}
-	}
-	if err != nil {
-		l.record(name, 0, err)
-	}
 }
 
 var (
@@ -282,7 +213,7 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 	case !errors.Is(err, kvd.ErrNotFound):
 		return err
 	}
-	w, err := l.client.Create(l.ctx, []byte(key), core.ExpectedSize(size), core.InGroup(l.group))
+	w, err := l.client.Create(l.ctx, []byte(key), core.ExpectedSize(size))
 	if err != nil {
 		return err
 	}

@@ -66,6 +66,18 @@ func (p *progress) setTotal(bytes uint64) {
 		progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())
 }
 
+// addTotal raises the expected size. It must not be called concurrently with other methods.
+func (p *progress) addTotal(bytes uint64) {
+	if p.total == 0 {
+		p.setTotal(bytes)
+		return
+	}
+	p.total += bytes
+	if p.bar != nil {
+		p.bar.ChangeMax64(int64(p.total))
+	}
+}
+
 func (p *progress) add(bytes uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

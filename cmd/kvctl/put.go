@@ -68,6 +68,9 @@ terminal only if VALUE is -.` + uploadHelp,
 			}
 			defer func() { _ = in.Close() }()
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
+				if err := s.checkNotDirectory(ctx, c, args[0]); err != nil {
+					return fmt.Errorf("put %q: %w", args[0], err)
+				}
 				var w *core.Writer
 				err := in.upload(func() (err error) {
 					if w, err = c.Create(ctx, []byte(args[0]), append(opts, core.ExpectedSize(in.size))...); err != nil {

@@ -35,7 +35,7 @@ func runWriteBack(ctx context.Context, c *core.Client, op *history.Op) {
 	case history.SaveShards:
 		err = saveShards(ctx, c, op)
 	case history.MoveStep:
-		err = moveStep(ctx, c, op)
+		_, err = c.RenameTree(ctx, c, core.Tree{Source: op.Source, Target: op.Key}, core.TreeOptions{})
 	case history.EraseStep:
 		_, err = c.DeletePrefix(ctx, key)
 	case history.Flush:
@@ -64,22 +64,6 @@ func saveShards(ctx context.Context, c *core.Client, op *history.Op) error {
 		})
 	}
 	return ranks.Wait()
-}
-
-// moveStep renames a directory as kvctl does.
-func moveStep(ctx context.Context, c *core.Client, op *history.Op) error {
-	items, _, err := c.ListInWriteOrder(ctx, []byte(op.Source), nil)
-	if err != nil {
-		return err
-	}
-	err = core.CopyOldestFirst(items, func(item *kvd.Item, inWave core.WriteOption) error {
-		_, err := c.Copy(ctx, item.Key, append([]byte(op.Key), item.Key[len(op.Source):]...), inWave)
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	return c.DeleteNewestFirst(ctx, items, func(kvd.Item) {})
 }
 
 func survey(ctx context.Context, c *core.Client, op *history.Op) error {

@@ -59,20 +59,37 @@ func (a *attempt) renameCheckpoint(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	var tree core.Tree
 	for _, item := range items {
 		a.files = append(a.files, final[string(item.Key)])
+		tree.Pairs = append(tree.Pairs, core.Pair{Source: string(item.Key), Target: final[string(item.Key)]})
 	}
-	err = core.CopyOldestFirst(items, func(item *kvd.Item, inWave core.WriteOption) error {
-		target := final[string(item.Key)]
-		w := a.sim.ledger.beginRename(string(item.Key), target)
-		_, err := a.ranks[0].Copy(ctx, item.Key, []byte(target), inWave)
-		a.sim.ledger.end(w, err == nil)
-		return err
-	})
-	if err != nil {
+	if err := a.copyTree(ctx, tree); err != nil {
 		return err
 	}
 	return a.deleteNewestFirst(ctx, items)
+}
+
+// copyTree makes the copies of a rename.
+func (a *attempt) copyTree(ctx context.Context, tree core.Tree) error {
+	copies := map[core.Pair]*write{}
+	for _, p := range tree.Pairs {
+		copies[p] = a.sim.ledger.beginRename(p.Source, p.Target)
+	}
+	c := a.ranks[0].Client
+	_, err := c.CopyTree(ctx, c, tree, core.TreeOptions{Finished: func(r core.FileResult) {
+		a.sim.ledger.end(copies[r.Pair], r.Err == nil)
+		delete(copies, r.Pair)
+	}})
+	if err != nil && len(copies) == len(tree.Pairs) {
+		err = fmt.Errorf("%w: %w", errListing, err)
+	}
+	for _, p := range tree.Pairs {
+		if w := copies[p]; w != nil {
+			a.sim.ledger.end(w, false)
+		}
+	}
+	return err
 }
 
 // deleteTree deletes the selected files with one call. They may belong to several checkpoints.

@@ -59,6 +59,7 @@ var names = [variants]string{
 	LogUnordered:        "log-unordered",
 	DeleteBeforeLog:     "delete-before-log",
 	DeleteAllAtOnce:     "delete-all-at-once",
+	CopyAllAtOnce:       "copy-all-at-once",
 	LateRequestIgnored:  "late-request-ignored",
 	FileBeforeRow:       "file-before-row",
 	CommitUncovered:     "commit-uncovered",

@@ -89,6 +89,8 @@ const (
 	DeleteBeforeLog
 	// DeleteAllAtOnce deletes all files under a prefix in one wave.
 	DeleteAllAtOnce
+	// CopyAllAtOnce uploads, copies or renames all files of a directory in one wave.
+	CopyAllAtOnce
 	// LateRequestIgnored changes a key while an unanswered request may still undo that.
 	LateRequestIgnored
 	// FileBeforeRow has a node create a copy's file before the copy's row is committed.

@@ -28,17 +28,27 @@ const (
 	LiteralPrefix
 )
 
-// CheckCopy returns [ErrAmbiguousPrefix] if the mode forbids a copy or rename of the listed items, which replaces
+// checkCopy returns [ErrAmbiguousPrefix] if the mode forbids a copy or rename of the listed items, which replaces
 // the prefix src of their keys by dst. For example, replacing "step-100/" by "best" would create "bestmodel.pt".
-func (m PrefixMode) CheckCopy(items []kvd.Item, src, dst []byte) error {
+func (m PrefixMode) checkCopy(items []kvd.Item, src, dst []byte) error {
 	if err := m.check(items, src); err != nil {
 		return err
 	}
 	if it := m.outsider(items, src, dst); it != nil {
-		return fmt.Errorf("%w: %q would turn %q into %q; write %q for the directory",
-			ErrAmbiguousPrefix, dst, it.Key, string(dst)+string(it.Key[len(src):]), string(dst)+"/")
+		return errAmbiguousTarget(string(dst), string(it.Key), string(dst)+string(it.Key[len(src):]))
 	}
 	return nil
+}
+
+func errAmbiguousTarget(prefix, source, target string) error {
+	return fmt.Errorf("%w: %q would turn %q into %q; write %q for the directory",
+		ErrAmbiguousPrefix, prefix, source, target, prefix+"/")
+}
+
+// mayNameDirectory reports whether a prefix could be meant as the name of a directory.
+func (m PrefixMode) mayNameDirectory(prefix []byte) bool {
+	last, _ := utf8.DecodeLastRune(prefix)
+	return m != LiteralPrefix && unicode.In(last, unicode.Letter, unicode.Mark, unicode.Number)
 }
 
 // check returns [ErrAmbiguousPrefix] if the mode forbids a change of the items that a prefix matches.
@@ -53,8 +63,7 @@ func (m PrefixMode) check(items []kvd.Item, prefix []byte) error {
 // outsider returns an item whose key, with name in place of the listed prefix, would be outside the directory of
 // that name. It returns nil if there is none, or if name is meant literally.
 func (m PrefixMode) outsider(items []kvd.Item, listed, name []byte) *kvd.Item {
-	last, _ := utf8.DecodeLastRune(name)
-	if m == LiteralPrefix || !unicode.In(last, unicode.Letter, unicode.Mark, unicode.Number) {
+	if !m.mayNameDirectory(name) {
 		return nil
 	}
 	for i, it := range items {

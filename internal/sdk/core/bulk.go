@@ -16,15 +16,21 @@ const bulkListingAge = time.Minute
 // without [IfAbsent]. It shares c's connections, so close only c.
 func (c *Client) ForBulkWrites(ctx context.Context, dir []byte) *Client {
 	isDirectory := len(dir) == 0 || bytes.HasSuffix(dir, []byte("/"))
-	// A listing that crosses a boundary would wait for the uploads of another namespace.
-	if !isDirectory || !c.objects.WritesToQueue() || c.CheckBoundaries(dir) != nil {
+	if !isDirectory || !c.objects.WritesToQueue() {
 		return c
 	}
-	view := c.CacheListings(bulkListingAge)
-	for _, err := range view.List(ctx, dir, KeysOnly(), Delimiter([]byte("/")), Limit(1)) {
-		if err != nil {
-			return c // which looks up each key, and reports the error if it recurs
-		}
+	c.isEmpty(ctx, string(dir))
+	return c.CacheListings(bulkListingAge)
+}
+
+// isEmpty lists a directory, and reports whether that shows it to be empty. It leaves any error to the writes.
+func (c *Client) isEmpty(ctx context.Context, dir string) bool {
+	// A listing that crosses a boundary would wait for the uploads of another namespace.
+	if c.CheckBoundaries([]byte(dir)) != nil {
+		return false
 	}
-	return view
+	for range c.List(ctx, []byte(dir), KeysOnly(), Delimiter([]byte("/")), Limit(1)) {
+		return false
+	}
+	return true
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/internal/sdk/object"
 )
 
 // IfSourceVersion makes [Client.Copy] or [Client.Rename] fail with [kvd.ErrConflict] unless the source has the given
@@ -24,15 +23,6 @@ func (c *Client) Rename(ctx context.Context, src, dst []byte, opts ...WriteOptio
 		return kvd.Info{}, fmt.Errorf("rename: %w", err)
 	}
 	return c.objects.Rename(ctx, c.fullKey(src), c.fullKey(dst), copyOptions(opts))
-}
-
-// CopyOldestFirst calls copyItem with each item of [Client.ListInWriteOrder], so that the destination never has a
-// completion marker without the files written before it. The calls of a wave are concurrent. copyItem must pass
-// inWave to its write, which lets kvd upload the copies of a wave together, and later delete them together.
-//
-// After an error, CopyOldestFirst starts no further call, and returns once the others have ended.
-func CopyOldestFirst(items []kvd.Item, copyItem func(item *kvd.Item, inWave WriteOption) error) error {
-	return object.CopyOldestFirst(items, func(item *kvd.Item, g *WriteGroup) error { return copyItem(item, InGroup(g)) })
 }
 
 // Append adds data to the end of a key's value, or creates the key, and describes the result as [Writer.Info] does.

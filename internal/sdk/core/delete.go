@@ -28,7 +28,7 @@ func (c *Client) deletePrefix(ctx context.Context, prefix []byte, mode PrefixMod
 	if len(prefix) == 0 {
 		err = fmt.Errorf("%w: the prefix is empty; to delete every key, list them and use DeleteMany", kvd.ErrInvalid)
 	} else {
-		_, err = c.deleteAll(ctx, prefix, mode, func(keys, _ int64) { deleted += keys })
+		_, err = c.DeleteTree(ctx, prefix, mode, func(keys, _ int64) { deleted += keys })
 	}
 	if err != nil {
 		return deleted, fmt.Errorf("delete prefix %s: %w", parse.Quote(string(prefix)), err)
@@ -40,17 +40,11 @@ func (c *Client) deletePrefix(ctx context.Context, prefix []byte, mode PrefixMod
 // number of keys that it has just removed and the size of their values. It describes the names that remain because
 // the listing omits them.
 func (c *Client) DeleteAll(ctx context.Context, prefix []byte, deleted func(keys, bytes int64)) (kvd.Skipped, error) {
-	return c.deleteAll(ctx, prefix, UnambiguousPrefix, deleted)
+	return c.DeleteTree(ctx, prefix, UnambiguousPrefix, deleted)
 }
 
-// DeleteAllLiteral is like [Client.DeleteAll], but accepts an ambiguous prefix.
-func (c *Client) DeleteAllLiteral(
-	ctx context.Context, prefix []byte, deleted func(keys, bytes int64),
-) (kvd.Skipped, error) {
-	return c.deleteAll(ctx, prefix, LiteralPrefix, deleted)
-}
-
-func (c *Client) deleteAll(
+// DeleteTree is like [Client.DeleteAll], but the mode says how to read the prefix.
+func (c *Client) DeleteTree(
 	ctx context.Context, prefix []byte, mode PrefixMode, deleted func(keys, bytes int64),
 ) (kvd.Skipped, error) {
 	if err := checkSize("prefix", prefix); err != nil {
@@ -73,6 +67,20 @@ func (c *Client) deleteAll(
 		return skipped, err
 	}
 	return skipped, c.DeleteNewestFirst(ctx, items, func(it kvd.Item) { deleted(1, it.Size) })
+}
+
+// DeleteInOrder is like [Client.DeleteTree] for some keys of a Client that [Client.WritesBack].
+func (c *Client) DeleteInOrder(ctx context.Context, keys []string, deleted func(keys, bytes int64)) error {
+	for _, key := range keys {
+		if err := c.CheckBoundary([]byte(key)); err != nil {
+			return err
+		}
+	}
+	items, err := c.findKeys(ctx, keys, true)
+	if err != nil {
+		return err
+	}
+	return c.DeleteNewestFirst(ctx, items, func(it kvd.Item) { deleted(1, it.Size) })
 }
 
 // DeleteNewestFirst removes the items of [Client.ListInWriteOrder], and calls deleted with each that still existed.

@@ -54,6 +54,7 @@ type WriteOption struct {
 	group           *WriteGroup
 	expectedSize    int64
 	rewindable      bool
+	probablyNew     bool
 }
 
 // copyOptions merges opts. A later option overrides an earlier one.
@@ -69,6 +70,7 @@ func copyOptions(opts []WriteOption) object.CopyOptions {
 		o.Group = cmp.Or(p.group, o.Group)
 		o.ExpectedSize = cmp.Or(p.expectedSize, o.ExpectedSize)
 		o.Rewindable = o.Rewindable || p.rewindable
+		o.ProbablyNew = o.ProbablyNew || p.probablyNew
 		o.Log = cmp.Or(p.log, o.Log)
 		o.TTL = cmp.Or(p.ttl, o.TTL)
 		o.Attributes.ContentType = cmp.Or(p.contentType, o.Attributes.ContentType)

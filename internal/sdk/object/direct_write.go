@@ -68,7 +68,7 @@ func (d directDestination) newWrite(key []byte, opts WriteOptions) (origin.Write
 	}
 	w := origin.Write{
 		Key:         string(key),
-		ProbablyNew: opts.IfAbsent,
+		ProbablyNew: opts.IfAbsent || opts.ProbablyNew,
 		AtMostOnce:  opts.atMostOnce(),
 		ContentType: opts.Attributes.ContentType,
 		Metadata:    opts.Attributes.Metadata,

@@ -32,7 +32,7 @@ import (
 //     Records thus always keep the order of the log.
 //
 // Among objects that have no record, breaking a tie costs a HEAD request for each object. Objects
-// of the same second remain unordered if another program wrote them.
+// of the same second remain unordered if another program wrote them. See markers.go for those.
 //
 // Refusing to rename files of unknown order was rejected, because that would refuse almost any
 // directory that another program has uploaded. Reconsider how directories are renamed if buckets
@@ -55,25 +55,31 @@ type keyWriteIDs struct {
 // An OrderedItem is an item of ListInWriteOrder.
 type OrderedItem struct {
 	Item
+	Place
 	JoinsWave bool // see kvd.Item
 }
 
-// ListInWriteOrder returns the items that q selects and include accepts, from the oldest to the
-// newest. It sets each item's WriteOrder to its rank. Items get the same rank if they are in one
-// wave (waves.go), or if their relative order is unknown.
+// ListInWriteOrder returns the items that q selects and include accepts, as InWriteOrder does.
 func (ns *Namespace) ListInWriteOrder(
 	ctx context.Context, q Query, include func(key []byte) bool,
 ) ([]OrderedItem, error) {
-	var writes []writtenItem
+	var items []Item
 	for page, err := range ns.List(ctx, q) {
 		if err != nil {
 			return nil, err
 		}
-		for _, item := range page {
-			if include(item.Key) {
-				writes = append(writes, newWrittenItem(item))
-			}
-		}
+		items = append(items, slices.DeleteFunc(page, func(it Item) bool { return !include(it.Key) })...)
+	}
+	return ns.InWriteOrder(ctx, items)
+}
+
+// InWriteOrder returns listed items from the oldest to the newest, but with likely markers delayed (markers.go). It
+// sets each item's WriteOrder to its rank. Items get the same rank if they are in one wave (waves.go), or if their
+// relative order is unknown.
+func (ns *Namespace) InWriteOrder(ctx context.Context, items []Item) ([]OrderedItem, error) {
+	writes := make([]writtenItem, len(items))
+	for i, item := range items {
+		writes[i] = newWrittenItem(item)
 	}
 	if finder, ok := ns.finder.(writeIDFinder); ok && len(writes) > 1 {
 		if err := ns.readWriteIDs(ctx, writes, finder); err != nil {
@@ -82,7 +88,32 @@ func (ns *Namespace) ListInWriteOrder(
 	}
 	followLog(writes)
 	slices.SortStableFunc(writes, compareWrites)
-	return rank(writes), nil
+	return placeUnrecorded(rank(writes)), nil
+}
+
+// placeUnrecorded delays the likely markers among ranked items. Items without a recorded order form a wave if they
+// then have the same place.
+func placeUnrecorded(items []OrderedItem) []OrderedItem {
+	files := make([]PlacedFile, len(items))
+	for i := range items {
+		it := &items[i]
+		it.rank = it.WriteOrder
+		files[i] = PlacedFile{Key: string(it.Key), ModTime: Time(it.ModTime), Place: &it.Place}
+	}
+	DelayLikelyMarkers(files)
+	slices.SortStableFunc(items, func(a, b OrderedItem) int { return a.Compare(b.Place) })
+	var order uint64
+	for i := range items {
+		it := &items[i]
+		switch {
+		case i == 0 || it.Compare(items[i-1].Place) != 0:
+			order++
+		case !it.Recorded && !items[i-1].Recorded:
+			it.JoinsWave = true
+		}
+		it.WriteOrder = order
+	}
+	return items
 }
 
 // rank returns the items of sorted writes, with their ranks and waves.
@@ -98,7 +129,7 @@ func rank(writes []writtenItem) []OrderedItem {
 		if i == 0 || (!joins && compareWrites(writes[i-1], w) != 0) {
 			order++
 		}
-		items[i] = OrderedItem{Item: w.Item, JoinsWave: joins}
+		items[i] = OrderedItem{Item: w.Item, Place: Place{Recorded: w.hasID || w.hasRecord()}, JoinsWave: joins}
 		items[i].WriteOrder = order
 	}
 	return items
@@ -128,6 +159,7 @@ type writtenItem struct {
 	Item
 	position writePosition
 	span     origin.WriteSpan // zero if it is unknown
+	hasID    bool             // kvd has written the object
 }
 
 func newWrittenItem(item Item) writtenItem {
@@ -166,6 +198,7 @@ func (ns *Namespace) readWriteIDs(ctx context.Context, writes []writtenItem, fin
 	}
 	for i, id := range ids {
 		w := &writes[i]
+		w.hasID = id.stored != ""
 		w.span = w.findSpan(id, ns.Info().Origin+string(w.Key))
 		// The ID breaks a tie between objects with the same time in the origin, unless all of them have records.
 		if counts[w.position.originTime] > 1 && lacksRecord[w.position.originTime] {

@@ -40,6 +40,13 @@ func (o *ownChanges) beginFlush() (succeeded func()) {
 	}
 }
 
+// AdoptChange makes the client wait for the upload of a dirty version, as if it had written that itself.
+func (ns *Namespace) AdoptChange(version uint64) {
+	if f, ok := ns.finder.(*liveFinder); ok {
+		f.origin.own.add(version)
+	}
+}
+
 // Unflushed returns the highest version of the client's writes and deletes, for
 // [Namespace.FlushThrough]. It returns zero if the origin is known to have all of them.
 func (ns *Namespace) Unflushed() uint64 {

@@ -13,7 +13,6 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/chaos"
-	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/origin"
 )
 
@@ -28,9 +27,10 @@ import (
 //     sizes say nothing about concurrency.
 //  2. ListInWriteOrder goes through the files from the oldest. A file joins the current wave if its span overlaps
 //     the spans of all files in that wave. Any other file, with or without a span, begins a new wave. A wave
-//     thus only joins neighbors in the order of writes.
+//     thus only joins neighbors in the order of writes. Another program's files have no spans, and form
+//     a wave if they have the same time.
 //  3. DeleteNewestFirst deletes the files of the newest wave concurrently, and then goes on to the previous
-//     wave. If any delete fails, no further wave begins. CopyOldestFirst goes the other way.
+//     wave. If any delete fails, no further wave begins. A copy goes the other way (tree.go in package core).
 //
 // The upload queue orders a delete after all changes that were acknowledged before the delete arrived, which
 // would divide a large wave again. Each delete therefore names the version after which it is ordered. That is
@@ -47,10 +47,6 @@ import (
 const (
 	// parallelDeletes is the number of deletes that a wave has in flight.
 	parallelDeletes = 256
-	// The bytes of a copy may pass through the client, so a wave of large files has fewer copies in flight.
-	minParallelCopies = 4
-	maxParallelCopies = 128
-	maxCopyCost       = 8 << 20 // a larger value is streamed
 	// maxListingAge is how long a delete through a cluster relies on the listing for the key's version. After
 	// that, it asks the origin again, so that a key which was replaced long ago fails the call instead of
 	// stopping the queue.
@@ -78,35 +74,6 @@ func (w *wave) join(span origin.WriteSpan) bool {
 	w.lastBegan = lastBegan
 	w.firstCommitted = firstCommitted
 	return true
-}
-
-// CopyOldestFirst calls copyItem with each item of ListInWriteOrder, concurrently within a wave. Each wave has a
-// WriteGroup, so that its copies form a wave again.
-func CopyOldestFirst(items []kvd.Item, copyItem func(*kvd.Item, *WriteGroup) error) error {
-	for len(items) > 0 {
-		end := 1
-		for end < len(items) && items[end].JoinsWave {
-			end++
-		}
-		group := NewWriteGroup()
-		limit := parallelCopies(items[:end])
-		err := inParallel(slices.All(items[:end]), limit, func(i int) error { return copyItem(&items[i], group) })
-		if err != nil {
-			return err
-		}
-		items = items[end:]
-	}
-	return nil
-}
-
-// parallelCopies returns how many files of a wave this machine can copy at a time.
-func parallelCopies(items []kvd.Item) int {
-	var total int64
-	for _, it := range items {
-		total += min(it.Size, maxCopyCost)
-	}
-	meanCost := max(int(total/int64(len(items))), 1)
-	return min(max(machine.Detect().SaveBytes()/meanCost, minParallelCopies), maxParallelCopies)
 }
 
 // inParallel calls do with the index of each item. After an error, it starts no further call. It lets those in
@@ -162,23 +129,21 @@ type waveDeleter struct {
 	// zero if no such version is known.
 	after uint64
 
-	ahead      map[string]func() *origin.Inspection // of the next wave's keys; see inspectAhead
+	ahead      map[string]chan *origin.Inspection // of the next wave's keys; see inspectAhead
 	inspecting sync.WaitGroup
 }
 
 // inspectAhead starts to inspect the keys with which a direct namespace will begin a wave. It returns, for each
-// of those keys, a function that waits for the result.
-func (d *waveDeleter) inspectAhead(ctx context.Context, items []kvd.Item) map[string]func() *origin.Inspection {
+// of those keys, a channel that gets the result.
+func (d *waveDeleter) inspectAhead(ctx context.Context, items []kvd.Item) map[string]chan *origin.Inspection {
 	if d.ns.direct == nil {
 		return nil
 	}
-	results := map[string]func() *origin.Inspection{}
+	results := map[string]chan *origin.Inspection{}
 	for _, it := range items[max(len(items)-parallelDeletes, 0):] {
-		inspect := sync.OnceValue(func() *origin.Inspection {
-			return d.ns.direct.origin.InspectAhead(ctx, string(d.prefix)+string(it.Key))
-		})
-		d.inspecting.Go(func() { inspect() })
-		results[string(it.Key)] = inspect
+		result := make(chan *origin.Inspection, 1)
+		d.inspecting.Go(func() { result <- d.ns.direct.origin.InspectAhead(ctx, string(d.prefix)+string(it.Key)) })
+		results[string(it.Key)] = result
 	}
 	return results
 }
@@ -196,7 +161,7 @@ func (d *waveDeleter) deleteWave(ctx context.Context, items, older []kvd.Item) e
 	remove := func(it kvd.Item, after uint64) error {
 		opts := WriteOptions{IfVersion: it.Version, InOrigin: d.ns.hasQueue() && len(older) > 0, orderedAfter: after}
 		if inspection, ok := inspections[string(it.Key)]; ok {
-			opts.inspected = inspection()
+			opts.inspected = <-inspection
 		}
 		version, err := d.ns.Delete(ctx, slices.Concat(d.prefix, it.Key), opts)
 		mu.Lock()

@@ -73,6 +73,7 @@ type WriteOptions struct {
 	OrderedByCommit bool
 	ExpectedSize    int64
 	Rewindable      bool
+	ProbablyNew     bool // see origin.Write.ProbablyNew
 
 	expires      time.Time          // inherited from an existing value; replaces TTL
 	orderedAfter uint64             // see kvdv1.DeleteRequest.OrderedAfter

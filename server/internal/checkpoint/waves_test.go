@@ -262,11 +262,7 @@ func TestCopiesFormTheSameWaves(t *testing.T) {
 		w.put("temp/done")
 		w.flush()
 		start := time.Now()
-		err := core.CopyOldestFirst(w.list("temp/"), func(item *kvd.Item, inWave core.WriteOption) error {
-			target := strings.Replace(string(item.Key), "temp/", "step/", 1)
-			_, err := w.job.Copy(w.ctx, item.Key, []byte(target), inWave)
-			return err
-		})
+		_, err := w.job.CopyTree(w.ctx, w.job, core.Tree{Source: "temp/", Target: "step/"}, core.TreeOptions{})
 		require.NoError(w, err)
 		w.flush()
 		assert.Less(w, time.Since(start), ranks/2*roundTrip)

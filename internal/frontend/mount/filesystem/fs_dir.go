@@ -350,7 +350,9 @@ func (fs *FS) renameDir(n *inode, from, to dentry) error {
 		defer f.reopenRenamedLocked()
 	}
 	oldDir := fs.inodes.key(n)
-	err := fs.move(n, from, to, fs.tree.renameDir)
+	err := fs.move(n, from, to, func(oldKey, newKey string) error {
+		return fs.tree.renameDir(oldKey, newKey, fs.cfg.Logger)
+	})
 	if err == nil {
 		fs.tree.clearLeases(oldDir)
 		return nil

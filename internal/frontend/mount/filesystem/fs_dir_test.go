@@ -235,6 +235,7 @@ func TestDirectoryRenameKeepsTheFilesOfARewrittenMarker(t *testing.T) {
 		require.NoError(t, m.writeFile(name, replacing, "data"))
 	}
 	require.ErrorIs(t, m.rename("tmp", "step"), syscall.EIO)
+	require.Contains(t, m.log.String(), "mv --prefix -- tmp/ step/")
 	require.Equal(t, []string{"tmp/done", "tmp/model"}, b.Keys("tmp/"))
 	require.Len(t, b.Keys("step/"), 3)
 }
@@ -301,7 +302,7 @@ func TestDirectoryRenameReportsAReplacedObjectAsEIO(t *testing.T) {
 // In an outage, each further rename would wait for the timeout.
 func TestDirectoryRenameStopsAtFirstFailure(t *testing.T) {
 	withFakeClock(t, func(t *testing.T) {
-		const files = 3 * parallelRenames
+		const files = 400
 		s := replicated(t)
 		longestKey := "d/" + strings.Repeat("a", kvd.MaxKeySize-len("d/"))
 		s.put(contents{longestKey: ""})

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strconv"
 	"strings"
@@ -12,9 +13,9 @@ import (
 	"time"
 
 	"github.com/zeebo/xxh3"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/shellword"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
@@ -23,8 +24,6 @@ const (
 	maxName = 255
 	// pageSize is the number of names that are listed at a time.
 	pageSize = 1000
-	// parallelRenames is the number of keys of a directory that are renamed at a time.
-	parallelRenames = 128
 	// dirTimeKeys is the number of a directory's keys that are listed to derive its modification
 	// time.
 	dirTimeKeys = 256
@@ -428,113 +427,64 @@ func (t tree) rename(from, to string, opts ...core.WriteOption) error {
 	if len(to) > kvd.MaxKeySize {
 		return syscall.ENAMETOOLONG
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), t.transferTimeout())
-	defer cancel()
+	ctx := context.Background()
+	if !t.client.WritesBack() { // otherwise the call can take as long as the bucket needs for a copy
+		var cancel context.CancelFunc
+		ctx, cancel = t.context()
+		defer cancel()
+	}
 	_, err := t.client.Rename(ctx, []byte(from), []byte(to), opts...)
 	return err
 }
 
 // renameDir renames each key under the prefix from to the prefix to. The rename is not atomic:
-// after an error, each file is in at least one of the two directories.
-func (t tree) renameDir(from, to string) error {
-	if t.client.WritesBack() {
-		return t.renameDirInOrder(from, to)
-	}
-	g, ctx := errgroup.WithContext(context.Background())
-	g.SetLimit(parallelRenames)
-	for item, err := range t.client.List(ctx, []byte(from), core.KeysOnly()) {
-		// Check ctx explicitly, because the listing yields the rest of its current page even after
-		// a failed rename has canceled ctx.
-		if err := cmp.Or(err, ctx.Err()); err != nil {
-			return cmp.Or(g.Wait(), err)
-		}
-		key := string(item.Key)
-		g.Go(func() error {
-			err := t.rename(key, to+key[len(from):])
-			if errors.Is(err, kvd.ErrNotFound) {
-				return nil // Another client has deleted the key since it was listed.
-			}
-			return err
-		})
-	}
-	return g.Wait()
-}
-
-// renameDirInOrder renames a directory in a namespace whose writes are uploaded to a bucket, so that
-// neither directory has a completion marker without its files. Any file may be such a marker, so it
-// copies the files in the order of their writes, and deletes the originals in reverse.
-func (t tree) renameDirInOrder(from, to string) error {
-	items, skipped, err := t.client.ListInWriteOrder(context.Background(), []byte(from), nil)
-	if err != nil {
-		return err
-	}
-	if skipped.Count > 0 {
-		return fmt.Errorf("%d names in the directory cannot be moved, such as %s; fix them in the bucket, "+
-			"or rename the directory there", skipped.Count, skipped.Example)
-	}
-	if len(items) == 0 {
-		return kvd.ErrNotFound // Another host has removed or renamed the directory.
-	}
-	copyItem := func(item *kvd.Item, inWave core.WriteOption) error {
-		err := t.copyItem(item, to+string(item.Key[len(from):]), inWave)
-		if errors.Is(err, kvd.ErrNotFound) {
-			item.Version = 0 // Another client has deleted the key since it was listed.
-			return nil
-		}
-		return err
-	}
-	joinEqualRanks(items)
-	if err := core.CopyOldestFirst(items, copyItem); err != nil {
-		return err
-	}
-	return t.removeCopied(slices.DeleteFunc(items, func(item kvd.Item) bool { return item.Version == 0 }))
-}
-
-// joinEqualRanks makes a wave of all files that have no known order among them.
-func joinEqualRanks(items []kvd.Item) {
-	for i := 1; i < len(items); i++ {
-		items[i].JoinsWave = items[i].WriteOrder == items[i-1].WriteOrder
-	}
-}
-
-// copyItem copies a listed key to the key to, and preserves its modification time. It sets
-// item.Version to the version that it has copied, which is the only one that a rename may delete.
-// That need not be the listed one, because a listing can be older or newer than the cache.
-func (t tree) copyItem(item *kvd.Item, to string, inWave core.WriteOption) error {
-	if len(to) > kvd.MaxKeySize {
-		return syscall.ENAMETOOLONG
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), t.transferTimeout())
-	defer cancel()
-	for {
-		_, err := t.client.Copy(ctx, item.Key, []byte(to),
-			core.ModTime(item.ModTime), core.IfSourceVersion(item.Version), inWave)
-		conflict, ok := errors.AsType[*kvd.ConflictError](err)
-		if !ok || !conflict.Source {
-			return err
-		}
-		item.Version = conflict.Current
-	}
-}
-
-// removeCopied deletes the sources of a rename, a wave at a time. It stops at a file that has been rewritten
-// since it was copied, which may be a completion marker.
-func (t tree) removeCopied(items []kvd.Item) error {
-	joinEqualRanks(items) // the first file of a wave may have disappeared
-	// A directory can have any number of files, so the timeout limits only the time between two deletes.
+// after an error, each file is in at least one of the two directories, and log says how to finish it.
+func (t tree) renameDir(from, to string, log *slog.Logger) error {
+	// A copy takes as long as the bucket does, and the client itself fails one that makes no progress. A
+	// directory can have any number of files, so the timeout limits only the time between two deletes.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	timer := time.AfterFunc(t.timeout, cancel)
+	timer := time.AfterFunc(forever, cancel)
 	defer timer.Stop()
-	err := t.client.DeleteNewestFirst(ctx, items, func(kvd.Item) { timer.Reset(t.timeout) })
+	var begun, deleting bool
+	renamed, err := t.client.RenameTree(ctx, t.client, core.Tree{Source: from, Target: to}, core.TreeOptions{
+		BeforeDelete: func() error {
+			deleting = true
+			timer.Reset(t.timeout)
+			return nil
+		},
+		Finished: func(core.FileResult) {
+			begun = true
+			if deleting {
+				timer.Reset(t.timeout)
+			}
+		},
+	})
 	if err != nil && ctx.Err() != nil {
-		return t.timeoutError()
+		err = t.timeoutError()
 	}
-	if errors.Is(err, kvd.ErrConflict) {
-		// The cause is not wrapped, because a conflict would be reported as a destination that exists.
-		return fmt.Errorf("the destination is complete, but the older files of the source remain: %v", err)
+	if err != nil && (begun || deleting) {
+		log.Error("a directory is partly renamed; delete neither it nor its destination, and run the command to finish",
+			"command", t.finishCommand(from, to))
+	}
+	// These causes are not wrapped, so that the program gets EIO. It would take EEXIST, ENOENT or EACCES
+	// to mean that the source is intact.
+	switch {
+	case err != nil && deleting:
+		return fmt.Errorf("some files may now be only in the destination: %v", err)
+	case errors.Is(err, core.ErrInvalidNames), errors.Is(err, kvd.ErrConflict):
+		return errors.New(err.Error())
+	case err == nil && renamed == 0 && !deleting && t.client.WritesBack():
+		return kvd.ErrNotFound // Another host has removed or renamed the directory.
 	}
 	return err
+}
+
+// finishCommand returns the command line that finishes the rename of a directory.
+func (t tree) finishCommand(from, to string) string {
+	namespace := cmp.Or(t.client.Origin()+t.client.Prefix(), t.client.Namespace())
+	return fmt.Sprintf("kvctl -n %s mv --prefix -- %s %s",
+		shellword.Quote(namespace), shellword.Quote(from), shellword.Quote(to))
 }
 
 // A cursor reads a directory one page at a time.

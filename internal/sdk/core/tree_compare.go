@@ -1,0 +1,201 @@
+package core
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"maps"
+	"math"
+	"os"
+	"slices"
+
+	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/dirset"
+	"github.com/kvd-io/kvd/internal/sdk/object"
+)
+
+// A file depends on the files of earlier waves that it may mark as complete. If kvd has recorded its order, those
+// are all of them. A likely marker depends on the files in its directory's tree, and any other file on none.
+//
+// Equal contents are not enough to keep a target. A completion marker is often the same in every checkpoint, and
+// an old marker would be older than its new data, and so be deleted last. A target is therefore written again if
+// any file that it depends on is. If such a file is replaced, the target is even deleted first, because it would
+// mark a mixture of two checkpoints as complete.
+
+// blockSize is the number of bytes that a transfer reads at a time.
+const blockSize = 256 << 10
+
+// A dirState summarizes the targets in a directory's tree that belong to the waves so far.
+type dirState struct {
+	newest   uint64 // the highest WriteOrder among the targets, or the maximum if any will be written
+	replaced bool
+}
+
+// prepareTargets takes steps 2 and 3.
+func (t *transfer) prepareTargets(ctx context.Context, waves [][]*treeFile) error {
+	files := slices.Concat(waves...)
+	old, err := t.listTargets(ctx, files, len(waves) > 1)
+	if err != nil || len(old) == 0 {
+		return err
+	}
+	byKey := map[string]*kvd.Item{}
+	for i := range old {
+		byKey[string(old[i].Key)] = &old[i]
+	}
+	err = forEachFile(ctx, files, func(f *treeFile) error {
+		f.old = byKey[f.Target]
+		if err := t.compare(ctx, f); err != nil {
+			return t.finish(f, FileResult{Err: err})
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	outdated := t.chooseTargets(waves)
+	isSource := t.sourceTest(t.tree.Pairs)
+	var markers []kvd.Item
+	for _, it := range old {
+		if outdated[string(it.Key)] && !isSource(string(it.Key)) {
+			markers = appendToWaves(markers, it)
+		}
+	}
+	return t.to.DeleteNewestFirst(ctx, markers, func(kvd.Item) { t.advance(0) })
+}
+
+// listTargets returns the targets that exist. A writer that may not list finds none.
+func (t *transfer) listTargets(ctx context.Context, files []*treeFile, inOrder bool) ([]kvd.Item, error) {
+	if t.isNew() {
+		return nil, nil
+	}
+	items, err := t.to.findKeys(ctx, convert(files, func(f *treeFile) string { return f.Target }), inOrder)
+	if errors.Is(err, kvd.ErrDenied) || errors.Is(err, kvd.ErrOriginDenied) {
+		return nil, nil
+	}
+	return items, err
+}
+
+// chooseTargets decides which targets to keep, and returns the keys of those to delete before any is written.
+func (t *transfer) chooseTargets(waves [][]*treeFile) (outdated map[string]bool) {
+	outdated = map[string]bool{}
+	mayReplace := !copyOptions(t.Write).IfAbsent
+	earlier := map[string]dirState{}
+	for _, wave := range waves {
+		for _, f := range wave {
+			f.keep = f.equal
+			if f.old == nil || !mayReplace || (!f.Recorded && !f.Delayed) {
+				continue
+			}
+			state := earlier[""]
+			if f.Delayed {
+				state = earlier[dirset.Dir(f.Target)]
+			}
+			// Which file of a directory is the newest changes while a rename deletes the sources, so such a file is
+			// not out of order merely because its target is older than others.
+			isCertain := f.Recorded || object.HasMarkerName(f.Target)
+			if state.newest == math.MaxUint64 || (isCertain && state.newest != 0 && f.old.WriteOrder <= state.newest) {
+				f.keep = false
+			}
+			outdated[f.Target] = state.replaced
+		}
+		for _, f := range wave {
+			order := uint64(math.MaxUint64)
+			if f.keep {
+				order = f.old.WriteOrder
+			}
+			for _, dir := range dirset.Ancestors(f.Target) {
+				state := earlier[dir]
+				earlier[dir] = dirState{newest: max(state.newest, order), replaced: state.replaced || f.replaces}
+			}
+		}
+	}
+	return outdated
+}
+
+// compare sets f.equal and f.replaces.
+func (t *transfer) compare(ctx context.Context, f *treeFile) (err error) {
+	if f.old == nil {
+		return nil
+	}
+	same := f.old.Size == f.item.Size
+	// A bucket gives a copy another ETag if it divides it into other parts.
+	if same && (t.from != t.to || f.old.ETag != f.item.ETag) {
+		same, err = t.sameBytes(ctx, f)
+	}
+	if err == nil {
+		f.replaces = !same
+	}
+	if err == nil && same {
+		f.equal, err = t.sameAttributes(ctx, f)
+	}
+	if errors.Is(err, kvd.ErrNotFound) {
+		return nil // the write reports a source that is gone
+	}
+	return err
+}
+
+func (t *transfer) sameAttributes(ctx context.Context, f *treeFile) (bool, error) {
+	o := copyOptions(t.Write)
+	switch {
+	case o.TTL != 0, o.Attributes.ContentType != "", o.Attributes.Metadata != nil, o.Attributes.Headers != nil:
+		return false, nil
+	case t.from != t.to:
+		return f.old.Expires.IsZero(), nil // a write would renew the namespace's default TTL
+	case t.renames && !t.ordered && !f.old.ModTime.Equal(f.item.ModTime):
+		return false, nil // another client has written the target, because a rename keeps the time
+	}
+	view := t.to.CacheListings(bulkListingAge)
+	to, err := view.Stat(ctx, f.old.Key, WithAttributes())
+	if err != nil {
+		return false, err
+	}
+	from, err := view.Stat(ctx, f.item.Key, WithAttributes())
+	t.advance(0)
+	return err == nil && to.ContentType == from.ContentType && maps.Equal(to.Metadata, from.Metadata) &&
+		maps.Equal(to.Headers, from.Headers) && to.Expires.Equal(from.Expires), err
+}
+
+// sameBytes compares a source with its target, which has the same size.
+func (t *transfer) sameBytes(ctx context.Context, f *treeFile) (_ bool, err error) {
+	var source io.ReadCloser
+	if t.from == nil {
+		source, err = os.Open(f.Source)
+	} else {
+		source, err = t.from.Open(ctx, f.item.Key)
+	}
+	if err != nil {
+		return false, err
+	}
+	defer source.Close()
+	if r, ok := source.(*Reader); ok {
+		f.item.Version = r.Info().Version
+	}
+	// A target that can never be read counts as different, so that the transfer repairs it.
+	differs := func(err error) (bool, error) {
+		if ctx.Err() != nil || Retryable(err) {
+			return false, err
+		}
+		return false, nil
+	}
+	target, err := t.to.Open(ctx, f.old.Key)
+	if err != nil {
+		return differs(err)
+	}
+	defer target.Close()
+	want := make([]byte, min(f.item.Size+1, blockSize))
+	got := make([]byte, len(want))
+	for compared := int64(0); ; t.advance(0) {
+		n, sourceErr := source.Read(want)
+		if sourceErr != nil && !errors.Is(sourceErr, io.EOF) {
+			return false, sourceErr
+		}
+		if _, err := io.ReadFull(target, got[:n]); err != nil || !bytes.Equal(want[:n], got[:n]) {
+			return differs(err)
+		}
+		compared += int64(n)
+		if sourceErr != nil {
+			return compared == target.Size(), nil
+		}
+	}
+}
