@@ -92,16 +92,22 @@ class KvdTool:
             self.client.put_many(items)
 
     def copy(self, job: Job) -> None:
-        job.map(lambda name: self.client.copy(job.dir + name, job.target + name))
+        if job.is_single:
+            self.client.copy(job.keys[0], job.target + job.names[0])
+        else:
+            self.client.copy_prefix(job.dir, job.target)
 
     def rename(self, job: Job) -> None:
-        job.map(lambda name: self.client.rename(job.dir + name, job.target + name))
+        if job.is_single:
+            self.client.rename(job.keys[0], job.target + job.names[0])
+        else:
+            self.client.rename_prefix(job.dir, job.target)
 
     def delete(self, job: Job) -> None:
         if job.is_single:
             self.client.delete(job.keys[0])
         else:
-            self.client.delete_many(job.keys)
+            self.client.delete_prefix(job.dir)
 
 
 class Boto3Tool:

@@ -48,14 +48,7 @@ func (t goTool) run(ctx context.Context, j job) error {
 	case callWrite:
 		return t.write(ctx, j)
 	case callCopy, callRename:
-		transfer := t.Copy
-		if j.Call == callRename {
-			transfer = t.Rename
-		}
-		return j.forEach(func(name string) error {
-			_, err := transfer(ctx, []byte(j.Dir+name), []byte(j.Target+name))
-			return err
-		})
+		return t.transfer(ctx, j)
 	case callDelete:
 		if j.isSingle() {
 			_, err := t.Delete(ctx, []byte(j.Dir+j.Names[0]))
@@ -65,6 +58,19 @@ func (t goTool) run(ctx context.Context, j job) error {
 		return err
 	}
 	return fmt.Errorf("%s: %w", j.Call, errors.ErrUnsupported)
+}
+
+func (t goTool) transfer(ctx context.Context, j job) (err error) {
+	transferFile, transferDir := t.Copy, t.CopyPrefix
+	if j.Call == callRename {
+		transferFile, transferDir = t.Rename, t.RenamePrefix
+	}
+	if j.isSingle() {
+		_, err = transferFile(ctx, []byte(j.Dir+j.Names[0]), []byte(j.Target+j.Names[0]))
+	} else {
+		_, err = transferDir(ctx, []byte(j.Dir), []byte(j.Target))
+	}
+	return err
 }
 
 func itemsOf(j job) []client.Item {

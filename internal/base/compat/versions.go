@@ -20,7 +20,7 @@ const EntryFormat = 1
 // Agent has the versions of the Python package's requests to its agent. The two are installed
 // together, but a running job may start an agent after its package has been replaced. Python's
 // number is in _base/compat.py.
-var Agent = Range{Min: 6, Max: 7}
+var Agent = Range{Min: 7, Max: 8}
 
 // The stored formats. A build writes Max, and reads every version from Min. Raise Max for any change
 // that an older build would misread, which includes a new field that it must not ignore. Never raise

@@ -348,10 +348,9 @@ func TestConcurrentConnectionsShareABackend(t *testing.T) {
 func TestPreviousPackage(t *testing.T) {
 	a := startAgent(t)
 	s := settings{Endpoints: a.endpoint, Namespace: "default", Timeout: testutil.WaitTimeout}
-	args, err := json.Marshal(map[string]any{"protocol": protocolComputed - 1, "settings": s})
+	args, err := json.Marshal(map[string]any{"protocol": compat.Agent.Min, "settings": s})
 	require.NoError(t, err)
 	p := a.dial(t)
 	p.mustCall(opHello, string(args))
-	p.mustCall(opCountMisses, "3")
-	require.NotContains(t, p.mustCall(opStats, "").Result, "bypassed")
+	require.EqualValues(t, 3, p.mustCall(opAdd, `{"delta":3}`, "counter").Result)
 }

@@ -18,9 +18,6 @@ import (
 // An outage is no error here: opLookup then reports misses, and opStore counts its values as bypassed. A request that
 // waits more than once sends an interim response between its waits, so that Python can tell it from a hung agent.
 
-// protocolComputed is the first version of compat.Agent that has these connections.
-const protocolComputed = 7
-
 // lookupBytes limits the values of one get, which makes the end of each get a sign of progress.
 const lookupBytes = 16 << 20
 

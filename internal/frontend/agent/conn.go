@@ -32,8 +32,7 @@ type conn struct {
 	resp     response
 	notifier outageNotifier
 
-	protocol uint32         // set by the first request
-	breaker  *breaker       // likewise
+	breaker  *breaker       // set by the first request
 	computed *computedState // nil unless that was opAttach
 
 	backend     *backend     // set by the opHello request, or see computed.go
@@ -69,7 +68,7 @@ var handlers = [...]handler{
 	opGetRanges:    bounded((*conn).getRanges),
 	opPut:          boundedChange((*conn).put),
 	opDelete:       boundedChange((*conn).delete),
-	opCopy:         boundedChange((*conn).copy),
+	opCopy:         (*conn).copy,
 	opStat:         bounded((*conn).stat),
 	opOpen:         bounded((*conn).open),
 	opRead:         bounded((*conn).read),
@@ -80,7 +79,7 @@ var handlers = [...]handler{
 	opRunOwners:    (*conn).runOwners,
 	opPrefetch:     (*conn).prefetch,
 	opList:         (*conn).list,
-	opWriteOrder:   (*conn).writeOrder,
+	opWriteOrder:   (*conn).refuseWriteOrder,
 	opListing:      withLogs((*conn).listing),
 	opResolve:      withLogs((*conn).resolve),
 	opTag:          withLogs((*conn).tag),
@@ -102,7 +101,7 @@ var handlers = [...]handler{
 	opMeter:        (*conn).meter,
 	opFill:         (*conn).fill,
 	opFillRanges:   (*conn).fillRanges,
-	opCountMisses:  (*conn).countMisses,
+	opTree:         (*conn).tree,
 	opAttach:       (*conn).attach,
 }
 
@@ -381,7 +380,7 @@ func (c *conn) stats(context.Context) error {
 	}
 	fields := map[string]any{
 		"gets": gets, "bytes": carried, "fallbacks": s.Fallbacks, "retries": s.Retries, "writes": s.Writes,
-		"hits": s.Hits, "misses": s.Misses,
+		"hits": s.Hits, "misses": s.Misses, "bypassed": c.breaker.bypassed.Load(),
 		"peers": peers, "agent_pid": os.Getpid(), "loaders": loaderStats(c.backend.meters.totals()),
 		"chunks": map[string]uint64{
 			"memory": s.Chunks.Resident + s.Chunks.Memory,
@@ -389,9 +388,6 @@ func (c *conn) stats(context.Context) error {
 			"peer":   s.Chunks.Peer,
 			"origin": s.Chunks.Origin,
 		},
-	}
-	if c.protocol >= protocolComputed { // an older package counts these itself, and refuses the field
-		fields["bypassed"] = c.breaker.bypassed.Load()
 	}
 	c.resp.Result = fields
 	return nil
@@ -403,7 +399,6 @@ func (c *conn) checkProtocol() error {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	c.protocol = args.Protocol
 	imported := compat.Only(args.Protocol)
 	if err := compat.CheckProtocol("the imported package", imported, "kvd-agent", compat.Agent); err != nil {
 		return fmt.Errorf("%w, or restart the program if kvd was installed while it ran", err)

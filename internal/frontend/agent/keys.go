@@ -188,17 +188,6 @@ func (c *conn) putEntries() ([]kvd.Entry, error) {
 	return entries, nil
 }
 
-// countMisses counts the gets that Python has skipped during an outage. Their number is the argument. Only version 6 of
-// the protocol has this request.
-func (c *conn) countMisses(context.Context) error {
-	var misses uint64
-	if err := c.req.decodeArgs(&misses); err != nil {
-		return err
-	}
-	c.backend.client.CountGets(0, misses)
-	return nil
-}
-
 // delete removes the requested keys. The response body holds one version per key.
 func (c *conn) delete(ctx context.Context) error {
 	opts, err := c.writeOptions()

@@ -127,11 +127,6 @@ type watchdog struct {
 // watchListing returns a context that ends once neither the watchdog's items nor a job that a call with
 // that context waits for have advanced for one to two times the timeout. The caller must stop the watchdog.
 func watchListing(ctx context.Context, prefix string, timeout time.Duration) (context.Context, *watchdog) {
-	return watch(ctx, "list", prefix, timeout)
-}
-
-// watch is like watchListing for any operation on the keys with a prefix.
-func watch(ctx context.Context, op, prefix string, timeout time.Duration) (context.Context, *watchdog) {
 	w := &watchdog{}
 	w.ctx, w.cancel = context.WithCancelCause(ctx)
 	go func() {
@@ -141,9 +136,9 @@ func watch(ctx context.Context, op, prefix string, timeout time.Duration) (conte
 			items := w.items.Load()
 			inOutage := outage.Since(ctx, start) < timeout
 			if items == last && !w.paused.Load() && !inOutage {
-				w.cancel(fmt.Errorf("%s %q: %w: no progress for %v; "+
+				w.cancel(fmt.Errorf("list %q: %w: no progress for %v; "+
 					"kvctl cluster health shows whether a node or the bucket is failing",
-					op, prefix, context.DeadlineExceeded, timeout))
+					prefix, context.DeadlineExceeded, timeout))
 			}
 			last = items
 		}

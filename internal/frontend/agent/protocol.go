@@ -59,7 +59,7 @@ const (
 	opReopen
 	opFill
 	opFillRanges
-	opCountMisses
+	opTree
 	opAttach
 	opLookup
 	opStore

@@ -93,10 +93,10 @@ class Op:
     OPEN, READ, CLOSE, CREATE, WRITE, COMMIT, STATS, METER = range(8, 16)
     COPY, APPEND, GET_AT, LISTING, RESOLVE, REVISIONS, TAG, DELETE_TAG = range(16, 24)
     DIFF, WARM, FLUSH, OWNERS, OWNER_OF = range(24, 29)
-    GET_RANGES, PREFETCH, RUN_OWNERS, WRITE_ORDER = range(29, 33)
+    GET_RANGES, PREFETCH, RUN_OWNERS = range(29, 32)
     WAIT, ADD, LOCK, UNLOCK = range(33, 37)
     SAVE_REVISION, REOPEN = range(37, 39)
-    FILL, FILL_RANGES = range(39, 41)
+    FILL, FILL_RANGES, TREE = range(39, 42)
     ATTACH, LOOKUP, STORE, DRAIN = range(42, 46)
 
 
@@ -179,11 +179,26 @@ class Connection:
         header = _ONE_KEY.pack(op, level, slot, 2, timeout, len(revision), 0, len(key))
         self._write(header + revision + key)
 
-    def mutate(self, op: int, fields: Fields = (), args: object = None, slot: int = 0) -> Response:
-        """Like `call`, for a request that must not be repeated once it has been sent."""
+    def mutate(
+        self,
+        op: int,
+        fields: Fields = (),
+        args: object = None,
+        slot: int = 0,
+        scope: Scope = _DEFAULT_SCOPE,
+        on_part: Callable[[Response], None] | None = None,
+    ) -> Response:
+        """Like `call`, for a request that must not be repeated once it has been sent.
+
+        If the response has several parts, `on_part` gets all but the last.
+        """
         try:
-            self.send(op, fields, args, slot=slot)
-            return self._receive_outcome()
+            self.send(op, fields, args, scope, slot)
+            response = self._receive_outcome()
+            while on_part and "more" in response[1]:
+                on_part(response)
+                response = self._receive_outcome()
+            return response
         except BaseException as error:
             if not self.ready and not isinstance(error, Error):
                 self._await_abandoned()
@@ -733,3 +748,4 @@ def _inherit(attributes: dict[str, Any]) -> Pool:
 
 
 ForkingPickler.register(Pool, lambda pool: (_inherit, (pool._inheritance(),)))
+uploads.wait_for_children_at_exit(_inherit)

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from .._errors import IncompatibleError
 
-AGENT_PROTOCOL = 7  # compat.Agent in Go
+AGENT_PROTOCOL = 8  # compat.Agent in Go
 
 
 class Versions(NamedTuple):

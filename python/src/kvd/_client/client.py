@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from .._agent import unclosed, uploads
+from .._agent import saves, uploads
 from .._agent.connection import Connection, Op, Pool, Scope
 from .._agent.files import Reader, Writer
 from .._agent.lock import Lock
@@ -28,7 +28,8 @@ from .._types import (
 from .base import _encode_wait
 from .reads import Reads
 from .revisions import Revisions, _file_name, _name_for_agent
-from .writes import Writes, _encode_new_key
+from .trees import Trees
+from .writes import _encode_new_key
 
 if TYPE_CHECKING:
     from _typeshed import StrPath
@@ -40,7 +41,7 @@ K = TypeVar("K", bound=Key)
 DEFAULT_TIMEOUT = 60
 
 
-class Client(Reads, Writes, Revisions):
+class Client(Reads, Trees, Revisions):
     """Reads and writes one namespace of a kvd cluster.
 
     A client can be shared by threads, inherited through fork, and pickled. A pickled client
@@ -219,10 +220,11 @@ class Client(Reads, Writes, Revisions):
 
         The wait covers the writes and deletes that this process has made through the client, and
         logs its progress. A process that exits normally waits in the same way for the clients that
-        it has not closed, and exits with status 1 if the wait fails. Neither waits in a data
-        loader's worker, or if the environment has KVD_WAIT_FOR_UPLOADS=0. Any other daemonic
-        process, such as a worker of `multiprocessing.Pool`, waits in each write instead, because
-        its parent kills it. The write then raises if the wait fails.
+        it has not closed, and exits with status 1 if the wait fails. The main process also waits
+        for the uploads that its children leave behind, such as those of a data loader's workers.
+        A worker of `multiprocessing.Pool` waits in each write instead, and the write raises if the
+        wait fails. So does any other worker if the main process has not imported kvd. Nothing waits
+        if the environment has KVD_WAIT_FOR_UPLOADS=0.
 
         Closing and a normal exit also wait for up to five seconds until the values of
         `get_or_compute` are stored.
@@ -391,10 +393,9 @@ class Client(Reads, Writes, Revisions):
         """
         if mode in ("wb", "xb", "ab"):
             options = write_options(ttl, mode == "xb", if_version, content_type, metadata)
-            unclosed.raise_if_any()
-            writer = Writer(self._pool, _encode_new_key(key), options, append=mode == "ab")
-            unclosed.watch(writer)
-            return writer
+            encoded = _encode_new_key(key)
+            saves.raise_unclosed(self._pool, encoded)
+            return Writer(self._pool, encoded, options, append=mode == "ab")
         if mode != "rb":
             raise InvalidError(f"mode must be 'rb', 'wb', 'xb' or 'ab', not {mode!r}")
         if (ttl, if_version, content_type, metadata) != (None, None, None, None):

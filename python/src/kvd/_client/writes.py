@@ -7,7 +7,7 @@ import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, overload
 
-from .._agent import unclosed, uploads
+from .._agent import saves, uploads
 from .._agent.batch import batched, mutate, put_batch
 from .._agent.connection import Connection, Op
 from .._errors import Error, InvalidError, NotFoundError, from_failure
@@ -68,7 +68,7 @@ class Writes(BaseClient):
         """
         options = write_options(ttl, if_absent, if_version, content_type, metadata)
         pair = _encode_new_key(key), encode_value(value)
-        (result,) = put_batch(self._pool, [pair], options, _PUT_BYTES)
+        (result,) = self._put_batch([pair], options)
         return _unwrap(result)
 
     @overload
@@ -112,9 +112,7 @@ class Writes(BaseClient):
             for key, value in pairs
         )
         batches = batched(encoded, MAX_KEYS, lambda pair: len(pair[1]), _PUT_BYTES)
-        results = itertools.chain.from_iterable(
-            put_batch(self._pool, batch, options, _PUT_BYTES) for batch in batches
-        )
+        results = itertools.chain.from_iterable(self._put_batch(b, options) for b in batches)
         return list(results if return_exceptions else map(_unwrap, results))
 
     def copy(
@@ -218,15 +216,24 @@ class Writes(BaseClient):
             PossibleLossError: Writes may have been lost, and nobody has acknowledged the loss. A
                 client with `writable=True` ignores the rollbacks from before it was opened.
             FencedError: Writes may have been lost since this client was opened.
+            InvalidError: A file under `prefix` has been discarded, as `Writer` describes.
         """
         args = {} if timeout is None else {"wait": encode_duration("timeout", timeout)}
-        unclosed.raise_if_any()
         own = uploads.unflushed(self._pool)
         for left in self._pool.flush(encode_key(prefix), args):
             if progress:
                 progress(Backlog(**left))
         if not prefix:
             uploads.forget(self._pool, own)
+        saves.raise_losses(self._pool, encode_key(prefix))
+
+    def _put_batch(
+        self, pairs: Sequence[tuple[bytes, bytes | memoryview]], options: dict[str, Any]
+    ) -> list[int | Error]:
+        results = put_batch(self._pool, pairs, options, _PUT_BYTES)
+        outcomes = zip(pairs, results, strict=True)
+        saves.note_stored(self._pool, (key for (key, _), r in outcomes if isinstance(r, int)))
+        return results
 
     def _copy(
         self, source: Key, destination: Key, if_source_version: int | None, options: dict[str, Any]
@@ -238,6 +245,7 @@ class Writes(BaseClient):
         _, trailer = self._pool.run(Connection.mutate, Op.COPY, keys, options)
         if "failures" in trailer:
             raise from_failure(trailer["failures"][0], keys[0])
+        saves.note_stored(self._pool, keys[1:])
         return int(trailer["result"])
 
     def _delete(self, keys: Sequence[bytes], options: dict[str, Any]) -> int:

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import collections
-import contextlib
 import errno
-import itertools
 import shutil
 from collections.abc import Collection
 from typing import Any
 
-from .._errors import ConflictError, InvalidError
-from .._types import write_options
+from .._errors import InvalidError, NotFoundError
+from .._types import encode_key, write_options
 from .entries import _ancestors, _attributes
 from .files import COPY_BLOCK
 from .listings import changing
-from .transfers import _SKIP_REMEDY, GROUP_OPTION, Transfers, _Planner
-from .write_order import delete_newest_first, new_group, waves_oldest_first
+from .patterns import plan
+from .transfers import _SKIP_REMEDY, Transfers
 
 
 class Changes(Transfers):
@@ -32,56 +30,53 @@ class Changes(Transfers):
         skip_invalid: bool = False,
         **options: Any,
     ) -> None:
-        """Copy files.
-
-        Within a writable directory of a bucket, the files of a directory or a pattern are copied in
-        the order of their writes, so that a completion marker follows its checkpoint.
+        """Copy files. See `kvd.Client.copy_prefix` for their order, and for equal files.
 
         If a directory contains names that kvd cannot serve, such as `a//b`, the call raises
         `InvalidError` and copies nothing, unless `skip_invalid` is set.
         """
         ignore_missing = on_error == "ignore" or (on_error is None and recursive)
-
-        def copy_file(source: str, target: str, grouped: dict[str, Any]) -> None:
-            try:
-                self.cp_file(source, target, **grouped)
-            except FileNotFoundError:
-                if not ignore_missing or self.exists(source):  # the target's namespace is missing
-                    raise
-
-        pairs = _Planner(self).plan("copy", path1, path2, recursive, maxdepth)
+        pairs = plan(self, path1, self, path2, recursive, maxdepth)
         if recursive and not skip_invalid:
             self._check_complete(path1, pairs, _SKIP_REMEDY)
-        rounds = self._rounds(pairs)
-        if not isinstance(path1, list):
-            rounds = [wave for ready in rounds for wave in self._waves(ready)]
-        for ready in rounds:
-            grouped = itertools.repeat(self._as_group(options))
-            self._map(copy_file, *zip(*ready, strict=True), grouped)
+        is_series = len(pairs) == 1 or (self.batch_size == 1 and isinstance(path1, list))
+        for ready in self._rounds(pairs):
+            if is_series:
+                done = [pair for pair in ready if self._copy_if_present(*pair, options)]
+            elif self._intrans:  # it needs files that it can commit later
+                ordered = self._send("copy", ready, {"dry_run": True})
+                done = [pair for pair in ordered if self._copy_if_present(*pair, options)]
+            else:
+                done = self._send("copy", ready, write_options(**_attributes(options)))
+            if not ignore_missing:
+                self._check_found(ready, done)
 
-    def _waves(self, pairs: list[tuple[str, str]]) -> list[list[tuple[str, str]]]:
-        """Divide copies by the order in which their sources were written, if a bucket keeps it."""
-        if len(pairs) == 1 or not self._writes_back([path for pair in pairs for path in pair]):
-            return [pairs]
-        by_key = {self._split(source)[1]: (source, target) for source, target in pairs}
-        with self._resolve(pairs[0][0]) as (client, _):
-            keys = waves_oldest_first(client, list(by_key), copy=True)
-        waves = [[by_key.pop(key) for key in wave] for wave in keys]
-        # The rest are directories, and files that have been deleted since they were listed.
-        return [list(by_key.values()), *waves] if by_key else waves
+    def _copy_if_present(self, source: str, target: str, options: dict[str, Any]) -> bool:
+        try:
+            self.cp_file(source, target, **options)
+        except FileNotFoundError:
+            if self.exists(source):  # the target's namespace is missing
+                raise
+            return False
+        return True
+
+    def _check_found(self, pairs: list[tuple[str, str]], done: list[tuple[str, str]]) -> None:
+        """Raise `FileNotFoundError` if a transfer has left out a source that is no directory."""
+        found = {name for source, _ in done for name in (source, *_ancestors(source))}
+        for source, _ in pairs:
+            if source not in found and not self.isdir(source):
+                raise FileNotFoundError(errno.ENOENT, "no such file or directory", source)
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy a file. Within a namespace, a large file's bytes are shared and not transferred."""
         attributes = _attributes(options)
-        group = options.get(GROUP_OPTION)
         try:
             # The cluster copies at once, so a transaction needs a file that it can commit later.
             if self._intrans or not self._same_namespace(path1, path2):
-                self._stream(path1, path2, not self._intrans, {**attributes, GROUP_OPTION: group})
+                self._stream(path1, path2, attributes)
                 return
             with self._resolve(path1) as (client, _), changing(self._strip_protocol(path2)):
-                write = {**write_options(**attributes), "group": group}
-                client._copy(self._key(path1), self._key(path2), None, write)
+                client._copy(self._key(path1), self._key(path2), None, write_options(**attributes))
             self._file_created(self._strip_protocol(path2))
         except (FileNotFoundError, IsADirectoryError):
             if not self.isdir(path1):  # recursive copies include directories
@@ -92,6 +87,9 @@ class Changes(Transfers):
     ) -> None:
         """Rename files. Each target changes atomically, but a directory is moved file by file.
 
+        To finish an interrupted move of a directory, repeat it with a slash after `path1`. Without
+        that, fsspec's rules put the rest of the source inside the target, which now exists.
+
         The move takes effect immediately, even in a transaction. If a directory contains names that
         kvd cannot serve, such as a broken link, the call raises `InvalidError` and moves nothing.
         """
@@ -100,73 +98,32 @@ class Changes(Transfers):
         if path1 == path2:
             return
         self._listings.clear()  # see rm
-        pairs = _Planner(self).plan("copy", path1, path2, recursive, maxdepth)
+        pairs = plan(self, path1, self, path2, recursive, maxdepth)
         if not pairs and not recursive and isinstance(path1, str):
             raise IsADirectoryError(errno.EISDIR, "moving a directory needs recursive=True", path1)
         for target, count in collections.Counter(target for _, target in pairs).items():
             if count > 1:
                 raise InvalidError(f"cannot move {count} files to {target!r}; move them one by one")
-        # The sources include directories, which disappear as their files move.
-        sources = self._strip_protocol([source for source, _ in pairs])
-        targets = self._strip_protocol([target for _, target in pairs])
-        directories = {parent for source in sources for parent in _ancestors(source)}
         if recursive:
             self._check_complete(path1, pairs, "rename the directory there")
-        if len(pairs) > 1 and self._writes_back(sources + targets) and not {*sources} & {*targets}:
-            with changing(*sources, *targets):
-                self._move_in_write_order(dict(zip(sources, targets, strict=True)))
-            return
-
-        def move(source: str, target: str) -> None:
-            try:
-                self._move_file(source, target)
-            except (FileNotFoundError, IsADirectoryError):
-                if source not in directories and not self.isdir(source):
-                    raise
-
         for ready in self._rounds(pairs):
-            self._map(move, *zip(*ready, strict=True))
-        self._empty_directories.difference_update(sources)
+            moves = [(source, target) for source, target in ready if source != target]
+            if len(pairs) == len(moves) == 1 and self._rename_file(*moves[0]):
+                return
+            self._check_found(moves, self._send("rename", moves, {}))
+        self._empty_directories.difference_update(self._strip_protocol([s for s, _ in pairs]))
 
-    def _writes_back(self, paths: list[str]) -> bool:
-        """Report whether the paths are all in one writable cache namespace."""
-        with self._resolve(paths[0]) as (client, _):
-            return client._pool.writes_back and self._same_namespace(min(paths), max(paths))
-
-    def _move_in_write_order(self, targets: dict[str, str]) -> None:
-        """Move files so that the bucket never has a marker without the files written before it."""
-        namespace = self._split(next(iter(targets)))[0]
-        with self._resolve(namespace) as (client, _):
-            keys = [self._split(source)[1] for source in targets]
-            copied = {}
-
-            def copy(key: str, group: str) -> None:
-                target = targets[f"{namespace}/{key.removesuffix('/')}"]
-                marker = "/" if key.endswith("/") else ""
-                # The listing can name another version than the one that a copy reads.
-                version = client.stat(key).version
-                options = {**write_options(), "group": group}
-                client._copy(key, self._key(target) + marker, version, options)
-                copied[key] = version
-                self._file_created(target)
-
-            for wave in waves_oldest_first(client, keys + [key + "/" for key in keys]):
-                self._map(copy, wave, itertools.repeat(new_group()))
-            if copied:
-                delete_newest_first(client, list(copied), list(copied.values()))
-        self._empty_directories.difference_update(targets)
-
-    def _move_file(self, source: str, target: str) -> None:
-        if source == target:
-            return
+    def _rename_file(self, source: str, target: str) -> bool:
+        """Rename a file within a namespace, which needs no listing. Report whether it is one."""
+        if not self._same_namespace(source, target) or not self._split(source)[1]:
+            return False
         with self._resolve(source) as (client, key), changing(source, target):
-            if self._same_namespace(source, target):
-                client.rename(self._key(source), self._key(target))
-                self._file_created(target)
-            else:
-                version = self._stream(source, target, True, {})
-                with contextlib.suppress(ConflictError):  # keep a source that was overwritten
-                    client.delete(key, if_version=version)
+            try:
+                client.rename(key, self._key(target))
+            except NotFoundError:
+                return False
+        self._file_created(target)
+        return True
 
     def _rounds(self, pairs: list[tuple[str, str]]) -> list[list[tuple[str, str]]]:
         """Divide transfers so that no file is overwritten before it has served as a source."""
@@ -181,15 +138,14 @@ class Changes(Transfers):
             rounds.append(ready)
         return rounds
 
-    def _stream(self, source: str, target: str, autocommit: bool, options: dict[str, Any]) -> int:
-        """Copy a file's bytes through this process, and return the version that was read."""
+    def _stream(self, source: str, target: str, options: dict[str, Any]) -> None:
+        """Copy a file's bytes through this process."""
         with self._resolve(source) as (client, _):
             reader = client.open(self._key(source))
         with reader:
             kept = {"content_type": reader.info.content_type, "metadata": reader.info.metadata}
-            with self.open(target, "wb", autocommit=autocommit, **{**kept, **options}) as writer:
+            with self.open(target, "wb", **{**kept, **options}) as writer:
                 shutil.copyfileobj(reader, writer, COPY_BLOCK)
-        return reader.info.version
 
     def _key(self, path: str) -> str:
         """Return the key of a path that must name a file."""
@@ -227,7 +183,7 @@ class Changes(Transfers):
                 keys.extend([key + "/" for key in keys])
             with self._resolve(namespace) as (client, _):
                 if client._pool.writes_back and len(keys) > 1:
-                    delete_newest_first(client, keys)
+                    client._change_files("delete", map(encode_key, keys), {})
                 else:
                     client.delete_many(keys)
         self._empty_directories.difference_update(paths)

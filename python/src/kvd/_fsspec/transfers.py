@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import itertools
 import os
 import re
+import secrets
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
+from fsspec.implementations.local import LocalFileSystem
 
-from .._base.log import log
-from .._errors import Error, InvalidError
-from .._types import write_options
+from .._agent import saves
+from .._client import Client
+from .._errors import ConflictError, Error, InvalidError
+from .._types import encode_key, write_options
 from .directories import Directories
 from .entries import _ancestors, _attributes, _details, _stat_if_present
 from .files import (
@@ -25,12 +28,14 @@ from .files import (
     ReadFile,
     TextFile,
     WriteFile,
+    discard_cached,
     is_upload_of_failed_save,
 )
+from .listings import changing
+from .patterns import expand, literal, plan
 from .urls import is_url
-from .write_order import new_group
 
-GROUP_OPTION = "_group"  # by which a bulk operation passes its group to each file's write
+GROUP_OPTION = "_group"  # by which `pipe` passes its group to each file's write
 _SKIP_REMEDY = "pass skip_invalid=True to do without them"
 
 
@@ -82,11 +87,7 @@ class Transfers(Directories):
                     cache_type=cache_type,
                     cache_options=None if cache_type == "none" else cache_options,
                 )
-            if is_url(self._strip_protocol(path)) and not client._pool.writes_back:
-                raise InvalidError(
-                    f"{path} is read-only; to write there, pass the URL of a directory above it as "
-                    "the option writable, or set FSSPEC_KVD_WRITABLE to it"
-                )
+            self._check_writable(client, path)
             write = write_options(
                 if_absent=mode == "xb", if_version=if_version, **_attributes(options)
             )
@@ -98,6 +99,13 @@ class Transfers(Directories):
             if mode == "xb" and _stat_if_present(client, key):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
             return WriteFile(self, client, key, autocommit, write, append=mode == "ab")
+
+    def _check_writable(self, client: Client, path: str) -> None:
+        if is_url(self._strip_protocol(path)) and not client._pool.writes_back:
+            raise InvalidError(
+                f"{path} is read-only; to write there, pass the URL of a directory above it as "
+                "the option writable, or set FSSPEC_KVD_WRITABLE to it"
+            )
 
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_: Any
@@ -140,6 +148,20 @@ class Transfers(Directories):
             client.flush(key, **options)
 
     # Bulk operations. The base class handles one file at a time.
+
+    def expand_path(
+        self,
+        path: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        assume_literal: bool = False,
+        **_: Any,
+    ) -> list[str]:
+        """Return the names that paths select. Unlike in `glob`, brackets alone are no pattern."""
+        if assume_literal:
+            paths = [path] if isinstance(path, str | os.PathLike) else path
+            path = [literal(os.fspath(name)) for name in paths]
+        return expand(self, path, recursive, maxdepth)
 
     def cat(
         self,
@@ -209,7 +231,8 @@ class Transfers(Directories):
 
     def pipe(self, path: Any, value: Any = None, **options: Any) -> None:
         if isinstance(path, dict):
-            options = self._as_group(options)
+            if self.batch_size > 1:  # otherwise the caller may rely on the order of the files
+                options[GROUP_OPTION] = secrets.token_hex(8)
             self._map(lambda name: self.pipe_file(name, path[name], **options), path)
         else:
             self.pipe_file(path, value, **options)
@@ -225,7 +248,7 @@ class Transfers(Directories):
         **options: Any,
     ) -> None:
         """Download files. See `copy` for `skip_invalid`."""
-        pairs = _Planner(self).plan("get", rpath, lpath, recursive, maxdepth)
+        pairs = plan(self, rpath, LocalFileSystem(), lpath, recursive, maxdepth)
         if recursive and not skip_invalid:
             self._check_complete(rpath, pairs, _SKIP_REMEDY)
         self._transfer(self.get_file, pairs, callback, options)
@@ -239,20 +262,82 @@ class Transfers(Directories):
         maxdepth: int | None = None,
         **options: Any,
     ) -> None:
-        pairs = _Planner(self).plan("put", lpath, rpath, recursive, maxdepth)
+        """Upload files. See `kvd.Client.upload_prefix` for their order, and for equal files."""
+        pairs = plan(LocalFileSystem(), lpath, self, rpath, recursive, maxdepth)
         if is_upload_of_failed_save():
             for local_path, path in pairs:
-                with contextlib.suppress(FileNotFoundError):  # open_files uploads each file twice
-                    os.remove(local_path)  # the cache would otherwise serve the fragment
-                    log.warning("discarding %r: its with block raised an exception", path)
+                with self._resolve(path) as (client, key):
+                    discard_cached(client, key, local_path)
             return
-        self._transfer(self.put_file, pairs, callback, self._as_group(options))
+        if len(pairs) == 1 or (self.batch_size == 1 and isinstance(lpath, list)):
+            self._transfer(self.put_file, pairs, callback, options)
+            return
+        callback.set_size(len(pairs))
+        files = [(os.path.abspath(s), t) for s, t in pairs if not os.path.isdir(s)]
+        callback.relative_update(len(pairs) - len(files))
+        if self._intrans or options.get("compression"):  # only `open` can do these
+            for source, target in self._send("upload", files, {"dry_run": True}):
+                self.put_file(source, target, **options)
+                callback.relative_update()
+            return
+        write = write_options(if_absent=options.get("mode") == "create", **_attributes(options))
+        try:
+            self._send("upload", files, write, callback)
+        except ConflictError as error:
+            if write["if_version"] is None:
+                raise
+            raise FileExistsError(errno.EEXIST, str(error)) from error
 
-    def _as_group(self, options: dict[str, Any]) -> dict[str, Any]:
-        """Return the options for the writes of a bulk operation, which have no order among them."""
-        if self.batch_size == 1:  # the caller may rely on their order
-            return options
-        return {**options, GROUP_OPTION: new_group()}
+    def _send(
+        self,
+        call: str,
+        pairs: list[tuple[str, str]],
+        options: dict[str, Any],
+        callback: Callback = DEFAULT_CALLBACK,
+    ) -> list[tuple[str, str]]:
+        """Have the agent upload, copy or rename files, and return those that it has, in order.
+
+        That takes one request for each pair of roots. Sources that do not exist are left out.
+        """
+        by_roots: dict[tuple[str, str], dict[tuple[bytes, bytes], tuple[str, str]]] = {}
+        for source, target in pairs:
+            target_root, target_key = self._split(target)
+            root, key = (target_root, source) if call == "upload" else self._split(source)
+            if key and target_key:
+                name = os.fsencode(key) if call == "upload" else encode_key(key)
+                names = by_roots.setdefault((root, target_root), {})
+                names[name, encode_key(target_key)] = source, target
+                if call == "rename":  # the marker of a directory
+                    names[name + b"/", encode_key(target_key + "/")] = source, target
+            elif key and (call == "upload" or not self.isdir(source)):
+                self._check_file(target, target_key)
+        done: list[tuple[str, str]] = []
+
+        def finished(client: Client, paths: list[tuple[str, str]], index: int) -> None:
+            done.append(paths[index])
+            if "dry_run" not in options:
+                target = self._strip_protocol(paths[index][1])
+                self._file_created(target)
+                saves.note_stored(client._pool, [encode_key(self._split(target)[1])])
+            callback.relative_update()
+
+        changed = [path for pair in pairs for path in (pair if call == "rename" else pair[1:])]
+        # A nested root goes first, because a marker above it may stand for its files too.
+        for (root, target_root), names in sorted(by_roots.items(), reverse=True):
+            with (
+                self._resolve(target_root) as (target_client, _),
+                self._resolve(root) as (client, _),
+                changing(*self._strip_protocol(changed)),
+            ):
+                self._check_writable(target_client, target_root)
+                client._change_files(
+                    call,
+                    itertools.chain.from_iterable(names),
+                    options,
+                    target=target_client,
+                    finished=functools.partial(finished, target_client, list(names.values())),
+                )
+        return done
 
     def _transfer(
         self,
@@ -290,30 +375,3 @@ class Transfers(Directories):
         patterns = self._strip_protocol(source if isinstance(source, list) else [source])
         paths.update(re.sub(r"/\*+$", "", pattern) for pattern in patterns)
         self._map(check, [path for path in paths if paths.isdisjoint(_ancestors(path))])
-
-
-class _Planner:
-    """Finds the files that one of fsspec's bulk transfers would handle, without transferring them.
-
-    fsspec's rules for globs, trailing slashes and existing directories are not available on their
-    own, so the planner runs the base class's method in place of the file system.
-    """
-
-    def __init__(self, fs: Transfers) -> None:
-        self._fs = fs
-        self._pairs: list[tuple[str, str]] = []
-
-    def plan(
-        self, method: str, source: Any, target: Any, recursive: bool, maxdepth: int | None
-    ) -> list[tuple[str, str]]:
-        """Return pairs of source and target, which include directories."""
-        getattr(AbstractFileSystem, method)(self, source, target, recursive, maxdepth=maxdepth)
-        return self._pairs
-
-    def _record(self, source: str, target: str, **_: Any) -> None:
-        self._pairs.append((source, target))
-
-    get_file = put_file = cp_file = _record
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._fs, name)
