@@ -309,11 +309,12 @@ class Client(Reads, Trees, Revisions):
                 new model would get the old model's embeddings.
             compute: A function that is called at most once, with a list of the missing keys in
                 order and without duplicates. It must not change the list, and must return or yield
-                one value for each key. A returned array or tensor counts as the list of its rows,
-                so a tensor of shape (3, 512) gives three keys one value of shape (512,) each.
+                one value for each key, in a sequence, iterator, array or tensor. The last two count
+                as lists of their rows, so a tensor of shape (3, 512) gives three values of (512,).
                 To cache several results of a model, such as embeddings and a mask, return a list
                 with one dictionary for each key.
-            device: The PyTorch device of the returned tensors.
+            device: The PyTorch device of the returned tensors. On a GPU, the tensors of one call
+                may share an allocation, which is freed with the last of them.
 
         Raises:
             DeniedError, UnknownNamespaceError: As for `get` and `put`. With a token that may only

@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Any, overload
 from .._agent import saves, uploads
 from .._agent.batch import batched, mutate, put_batch
 from .._agent.connection import Connection, Op
+from .._agent.files import Writer
+from .._agent.values import host_bytes
+from .._base.tensor_bytes import is_on_device
 from .._errors import Error, InvalidError, NotFoundError, from_failure
 from .._types import (
     MAX_KEYS,
@@ -19,7 +22,6 @@ from .._types import (
     encode_duration,
     encode_key,
     encode_keys,
-    encode_value,
     require_positive,
     write_options,
 )
@@ -52,8 +54,8 @@ class Writes(BaseClient):
         Args:
             key: The key to write.
             value: A buffer of up to 5 TiB, such as `bytes` or a NumPy array, or a PyTorch tensor
-                on the CPU. Only the elements are stored, in C order, without their shape or type.
-                For example, a float32 array of shape (2, 3) is read back as 24 bytes.
+                on any device. Only the elements are stored, in C order, without their shape or
+                type. For example, a float32 array of shape (2, 3) is read back as 24 bytes.
             ttl: Seconds until the value expires. The default is the namespace's TTL.
             if_absent: Write only if the key does not exist.
             if_version: Write only if the key has this version.
@@ -67,8 +69,12 @@ class Writes(BaseClient):
                 error, the write was not applied.
         """
         options = write_options(ttl, if_absent, if_version, content_type, metadata)
-        pair = _encode_new_key(key), encode_value(value)
-        (result,) = self._put_batch([pair], options)
+        encoded = _encode_new_key(key)
+        if is_on_device(value) and value.nbytes > _PUT_BYTES:
+            with Writer(self._pool, encoded, {**options, "size": value.nbytes}) as file:
+                file.write(value)
+            return file.version
+        (result,) = self._put_batch([(encoded, host_bytes(value))], options)
         return _unwrap(result)
 
     @overload
@@ -107,7 +113,7 @@ class Writes(BaseClient):
         encoded = (
             (
                 _encode_new_key(key),
-                value if isinstance(value, bytes) else bytes(encode_value(value)),
+                value if isinstance(value, bytes) else bytes(host_bytes(value)),
             )
             for key, value in pairs
         )
