@@ -251,7 +251,7 @@ Exit codes:
 	cliflags.GroupCommands(root, "Cache a dataset", newWarm(s), newEvict(s), s.withDataset(newJobs(s)))
 	cliflags.GroupCommands(root, "Manage a dataset's revisions",
 		s.withDataset(newRevisions(s)), s.withDataset(newTag(s)), s.withDataset(newDiff(s)))
-	cliflags.GroupCommands(root, "Upload checkpoints", newFlush(s), s.withURLs(s.keyOrDataset, newResolve(s)))
+	cliflags.GroupCommands(root, "Upload checkpoints", newFlush(s), s.withURLs(s.resolveTarget, newResolve(s)))
 	cliflags.GroupCommands(root, "Read and write keys",
 		s.withURLs(s.keyOrPrefix, newGet(s)),
 		s.withURLs(s.oneKey, s.writing(newPut(s))),

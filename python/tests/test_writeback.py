@@ -128,7 +128,7 @@ def test_fsspec_removes_no_data_before_its_marker(cluster, runs, store, key):
     fs.rm(f"{root}/step", recursive=True)
     (store / key / "step/done").write_bytes(b"their marker")
     resolve = functools.partial(cluster.kvctl, "-n", root, "resolve")
-    resolve("log", "--discard")
+    resolve("log", "--discard", "--proceed")
     with pytest.raises(kvd.OriginConflictError, match="step/done"):
         runs.flush()
     assert len(list((store / key / "step").iterdir())) == 9
@@ -188,7 +188,7 @@ def test_fsspec_sees_dirty_files_of_a_nested_namespace(cluster, runs, write, sto
     fs.cat_file(urls[first])
     assert fs.cat_file(urls["latest"]) == b"200"
     assert fs.cat_file(urls["data"]) == b"sample"
-    cluster.kvctl("-n", runs.namespace, "resolve", "taken", "--discard")
+    cluster.kvctl("-n", runs.namespace, "resolve", "taken", "--discard", "--proceed")
     runs.flush()
 
 
@@ -215,7 +215,7 @@ def test_clients_move_into_a_new_namespace(cluster, write, store, key):
         for fs in fsspec.filesystem("kvd", skip_instance_cache=True), earlier:
             assert fs.cat_file(f"{url}/data") == b"sample"
             assert fs.cat_file(f"{url}/runs/latest") == b"200"
-    cluster.kvctl("-n", f"n{key}", "resolve", "taken", "--discard")
+    cluster.kvctl("-n", f"n{key}", "resolve", "taken", "--discard", "--proceed")
     cluster.kvctl("-n", f"n{key}", "flush")
 
 
@@ -246,7 +246,7 @@ def test_fsspec_transaction_uploads_in_order(cluster, runs, store, key):
     with pytest.raises(kvd.OriginConflictError):
         runs.flush()
     assert not (store / key / "marker").exists()
-    cluster.kvctl("-n", runs.namespace, "resolve", "data", "--discard")
+    cluster.kvctl("-n", runs.namespace, "resolve", "data", "--discard", "--proceed")
     runs.flush()
     assert (store / key / "marker").exists()
 

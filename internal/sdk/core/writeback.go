@@ -100,6 +100,9 @@ const (
 	// Discard drops only those, and the later ones are uploaded. While the origin is down, it assumes
 	// that of a first change that is such a copy.
 	Discard = Resolution(kvdv1.ResolveRequest_RESOLUTION_DISCARD)
+	// DiscardUnlessAwaited is like Discard, but returns [kvd.ErrOriginConflict] if changes of other keys wait
+	// for the key. Those would reach the origin without it, even if they mark its checkpoint as complete.
+	DiscardUnlessAwaited = Resolution(kvdv1.ResolveRequest_RESOLUTION_DISCARD_UNLESS_AWAITED)
 )
 
 // Resolve unblocks a key that [kvd.Backlog] reports, even while the origin is down. Unlike there, the key does not
@@ -121,11 +124,18 @@ func (c *Client) Resolve(ctx context.Context, key []byte, r Resolution) error {
 //		Size   int64 // in bytes
 //		Lost   bool
 //	} // the oldest 1,000, in order
+//	URL     string // of a directory that contains all of their keys
 type Rollback = object.Rollback
 
 // PlanRollback describes what a rollback would discard. It requires permission to write.
 func (c *Client) PlanRollback(ctx context.Context) (Rollback, error) {
 	return c.objects.PlanRollback(ctx)
+}
+
+// PlanRollbackOf is like PlanRollback, but gives up the dirty changes of one key instead of the lost ones. It
+// returns [kvd.ErrNotFound] if the key has none.
+func (c *Client) PlanRollbackOf(ctx context.Context, key []byte) (Rollback, error) {
+	return c.objects.PlanRollbackOf(ctx, append([]byte(c.Prefix()), key...))
 }
 
 // RollBack waits until the origin has a plan's earlier changes, and then discards the plan's at once, so that

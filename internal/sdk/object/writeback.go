@@ -143,10 +143,14 @@ func (ns *Namespace) Resolve(ctx context.Context, key []byte, r kvdv1.ResolveReq
 		return err
 	})
 	if err == nil && !resp.GetFound() {
-		return fmt.Errorf("resolve %q: %w: the key has no change to upload; kvctl flush URL shows which key is blocked",
-			key, kvd.ErrNotFound)
+		return errNotQueued(key)
 	}
 	return err
+}
+
+func errNotQueued(key []byte) error {
+	return fmt.Errorf("resolve %q: %w: the key has no change to upload; kvctl flush URL shows which key is blocked",
+		key, kvd.ErrNotFound)
 }
 
 // Rollback is the plan of a rollback. Package core re-exports and documents it.
@@ -155,7 +159,9 @@ type Rollback struct {
 	Bytes   int64             `json:"bytes"`
 	Earlier int64             `json:"earlier_changes"`
 	Listed  []DiscardedChange `json:"listed"`
+	URL     string            `json:"-"`
 
+	key           []byte // nil for a rollback of the lost changes
 	from, through uint64 // log indexes
 }
 
@@ -169,8 +175,23 @@ type DiscardedChange struct {
 
 // PlanRollback describes the lost changes under the client's URL, and those that wait for them.
 func (ns *Namespace) PlanRollback(ctx context.Context) (Rollback, error) {
-	plan, err := ns.rollback(ctx, Rollback{})
+	return ns.planRollback(ctx, nil)
+}
+
+// PlanRollbackOf describes the queued changes of a key, and those that wait for them.
+func (ns *Namespace) PlanRollbackOf(ctx context.Context, key []byte) (Rollback, error) {
+	r, err := ns.planRollback(ctx, key)
+	if err == nil && r.Changes == 0 {
+		return r, errNotQueued(key)
+	}
+	return r, err
+}
+
+func (ns *Namespace) planRollback(ctx context.Context, key []byte) (Rollback, error) {
+	plan, err := ns.rollback(ctx, Rollback{key: key})
 	r := Rollback{
+		URL:     plan.GetUrl(),
+		key:     key,
 		Changes: plan.GetChanges(),
 		Bytes:   plan.GetBytes(),
 		Earlier: plan.GetEarlierChanges(),
@@ -198,7 +219,7 @@ func (ns *Namespace) RollBack(ctx context.Context, r Rollback) error {
 		case err != nil, plan.GetDone():
 			return err
 		case plan.GetChanges() == 0:
-			return fmt.Errorf("roll back: %w: no change is lost any longer; kvctl flush URL shows what is left",
+			return fmt.Errorf("roll back: %w: no change is lost or blocked any longer; kvctl flush URL shows what is left",
 				kvd.ErrConflict)
 		case plan.GetFrom() != r.from, plan.GetThrough() != r.through:
 			return fmt.Errorf("roll back: %w: the changes to discard are no longer those of the plan; make a new one",
@@ -225,6 +246,10 @@ func (ns *Namespace) rollback(ctx context.Context, r Rollback) (plan *kvdv1.Roll
 		Prefix:      []byte(ns.Info().Prefix),
 		From:        r.from,
 		Through:     r.through,
+	}
+	if r.key != nil {
+		req.Prefix = r.key
+		req.IsKey = true
 	}
 	err = ns.callQueue(ctx, "roll back", func(ctx context.Context, queue kvdv1.WriteBackClient) (err error) {
 		plan, err = queue.Rollback(ctx, req)

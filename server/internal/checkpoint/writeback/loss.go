@@ -50,6 +50,9 @@ import (
 // the job's directory shows what the origin has, and the job resumes from step 1 with new clients. A
 // job in another directory notices nothing.
 //
+// An operator can roll back the changes of one key in the same way although their data is not lost,
+// for example if the origin refuses a checkpoint's file for good.
+//
 // A possible loss is a different case: the queue itself may have been lost, as in a recovery from
 // quorum loss, so nobody knows which writes are missing. It is recorded in the namespace's record, and
 // fails all flushes until it is acknowledged. It does not fail the writes of new clients, so that
@@ -222,12 +225,12 @@ func (u *uploader) lostPredecessors(c *kvdv1.Change) (lost []*kvdv1.Change) {
 	return lost
 }
 
-// rollBack returns a plan to discard the lost or outdated changes under req's prefix, and their
-// dependents. It carries out the plan only if req names the same range of Raft log indexes, which
-// shows that the caller has seen it.
+// rollBack returns a plan to discard the changes that req selects, and their dependents. It carries
+// out the plan only if req names the same range of Raft log indexes, which shows that the caller has
+// seen it.
 func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
 	lost := u.lostIndexes()
-	roots, err := u.lostOrOutdated(lost, req.GetPrefix())
+	roots, err := u.rollbackRoots(req, lost)
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
@@ -235,11 +238,21 @@ func (u *uploader) rollBack(ctx context.Context, req *kvdv1.RollbackRequest) (*k
 	if err != nil {
 		return nil, rpcerr.FromEngine(err)
 	}
-	plan := describeRollback(rollback, lost)
+	plan := u.describeRollback(rollback, lost)
 	if plan.Changes > 0 && plan.From == req.GetFrom() && plan.Through == req.GetThrough() {
 		plan.Done, err = u.discardLost(ctx, roots, rollback)
 	}
 	return plan, err
+}
+
+// rollbackRoots returns the indexes of the changes of req's key, or else those of the lost or outdated
+// changes under its prefix.
+func (u *uploader) rollbackRoots(req *kvdv1.RollbackRequest, lost []uint64) ([]uint64, error) {
+	if !req.GetIsKey() {
+		return u.lostOrOutdated(lost, req.GetPrefix())
+	}
+	changes, err := u.queue.ChangesOf(layout.WriteBackKey(u.scope.Namespace, req.GetPrefix()))
+	return indexesOf(changes), err
 }
 
 // lostOrOutdated returns the indexes of the changes under a prefix that are among lost, or outdated.
@@ -258,8 +271,11 @@ func (u *uploader) lostOrOutdated(lost []uint64, prefix []byte) (indexes []uint6
 	return indexes, err
 }
 
-func describeRollback(r fsm.Rollback, lost []uint64) *kvdv1.RollbackPlan {
+func (u *uploader) describeRollback(r fsm.Rollback, lost []uint64) *kvdv1.RollbackPlan {
 	plan := &kvdv1.RollbackPlan{Through: r.Through, EarlierChanges: int64(len(r.Earlier))}
+	if len(r.Discarded) > 0 {
+		plan.Url = kv.LossesURL(u.url, lossesOf(r.Discarded...))
+	}
 	for _, c := range r.Discarded {
 		plan.From = r.Discarded[0].Index
 		plan.Changes++
@@ -310,7 +326,7 @@ func (u *uploader) discardLost(ctx context.Context, roots []uint64, plan fsm.Rol
 		return err
 	})
 	if done {
-		u.log.Warn("rolled back lost or outdated changes, and those that waited for them",
+		u.log.Warn("rolled back changes, and those that waited for them",
 			"first", string(layout.WriteBackName(plan.Discarded[0].Key)), "changes", len(plan.Discarded))
 	}
 	return done, err
@@ -441,13 +457,19 @@ func (u *uploader) rollBackUnattended(ctx context.Context, lost []*kvdv1.Change)
 }
 
 // cleanUp aborts the multipart uploads of changes that are about to be discarded. If a request may
-// have taken effect without an answer, or another cluster may have changed the key, it looks up
+// have taken effect without an answer, or another writer may have changed the key, it looks up
 // what the origin has now, and returns the results in a map by the changes' log indexes. It ignores
 // failures, so that changes can be discarded while the origin is down.
 func (u *uploader) cleanUp(ctx context.Context, changes []*kvdv1.Change) map[uint64]*kvdv1.OriginState {
 	ctx, cancel := context.WithTimeout(ctx, cleanUpTimeout)
 	defer cancel()
 	minGeneration, _ := u.cluster.MinUploadGeneration() // without the lease, no change counts as outdated
+	conflicting := map[uint64]bool{}
+	for _, t := range u.currentTasks() {
+		if f := t.failure.Load(); f != nil {
+			conflicting[t.index] = blockedReason(f.err) == "conflict"
+		}
+	}
 	states := make([]*kvdv1.OriginState, len(changes))
 	var g errgroup.Group
 	g.SetLimit(cleanUpConcurrency)
@@ -455,7 +477,7 @@ func (u *uploader) cleanUp(ctx context.Context, changes []*kvdv1.Change) map[uin
 		// A whole queue can be outdated, and each lookup adds its result to the rollback's log
 		// entry. To bound that entry, being outdated causes a lookup only for the first
 		// listedChanges changes.
-		uncertain := c.Attempts > 0 || (isOutdated(c, minGeneration) && i < listedChanges)
+		uncertain := c.Attempts > 0 || conflicting[c.Index] || (isOutdated(c, minGeneration) && i < listedChanges)
 		g.Go(func() error {
 			u.abortDiscarded(ctx, c)
 			if uncertain {

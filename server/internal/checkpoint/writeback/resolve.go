@@ -1,11 +1,15 @@
 package writeback
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"fmt"
 	"math"
+	"strings"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/kv"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -14,6 +18,9 @@ import (
 // This file has the requests that report and end conflicts and losses. Whoever may write to an
 // origin may end them, since they could as well overwrite or delete its objects. Like a flush, each
 // request covers all queues under its URL.
+
+// namedDependents is the number of waiting changes that the refusal of a discard names.
+const namedDependents = 8
 
 // Resolve implements kvdv1.WriteBackServer. It ends a key's conflict with another program's change
 // in the origin, by either overwriting the origin's object or discarding the key's queued changes.
@@ -47,16 +54,66 @@ func (s *Service) resolve(
 			return nil
 		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_OVERWRITE:
 			return l.uploader.overwrite(ctx, changes[0].Index)
-		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_DISCARD:
-			defer l.uploader.dependents.forget()
-			return l.uploader.discard(ctx, key)
+		case req.GetResolution() == kvdv1.ResolveRequest_RESOLUTION_DISCARD_UNLESS_AWAITED:
+			if err := l.uploader.checkNotAwaited(changes[0]); err != nil {
+				return err
+			}
+		case req.GetResolution() != kvdv1.ResolveRequest_RESOLUTION_DISCARD:
+			return rpcerr.Invalid("unknown resolution %d; overwrite or discard", req.GetResolution())
 		}
-		return rpcerr.Invalid("unknown resolution %d; overwrite or discard", req.GetResolution())
+		defer l.uploader.dependents.forget()
+		return l.uploader.discard(ctx, key)
 	})
 }
 
+// checkNotAwaited returns a status error if changes of other keys wait for first, which is the oldest
+// queued change of its key. Nothing tells a completion marker from other files, so any of those changes
+// could vouch for the key, or delete the checkpoint that the key's own was meant to replace.
+func (u *uploader) checkNotAwaited(first *kvdv1.Change) error {
+	var awaited fsm.ChangeSet
+	var named []string
+	waiting := 0
+	err := u.queue.Scan(first.Index, func(c *kvdv1.Change) bool {
+		switch {
+		case bytes.Equal(c.Key, first.Key):
+			awaited.Add(c)
+		case awaited.Blocks(c):
+			awaited.Add(c)
+			waiting++
+			if len(named) < namedDependents {
+				named = append(named, nameChange(c))
+			}
+		}
+		return true
+	})
+	if err != nil {
+		return rpcerr.FromEngine(err)
+	}
+	if waiting == 0 {
+		return nil
+	}
+	list := strings.Join(named, ", ")
+	if more := waiting - len(named); more > 0 {
+		list += fmt.Sprintf(" and %d more", more)
+	}
+	key := string(layout.WriteBackName(first.Key))
+	return rpcerr.New(kvdv1.ErrorDetail_REASON_ORIGIN_CONFLICT,
+		"%q was not discarded, because later changes wait for it, and may mark a checkpoint as complete "+
+			"or delete an older one: %s; run %s to review and discard them too, or %s to upload them without it",
+		key, list,
+		kv.ResolveKeyCommand(u.url, key, "--discard --rollback"), kv.ResolveKeyCommand(u.url, key, "--discard --proceed"))
+}
+
+func nameChange(c *kvdv1.Change) string {
+	if c.Delete {
+		return fmt.Sprintf("delete %.128q", layout.WriteBackName(c.Key))
+	}
+	return fmt.Sprintf("write %.128q", layout.WriteBackName(c.Key))
+}
+
 // Rollback implements kvdv1.WriteBackServer. It plans or carries out the discarding of the lost
-// changes under a prefix, and of their dependents. A plan covers the first queue that has any.
+// changes under a prefix, or the changes of one key, and of their dependents. A plan covers the
+// first queue that has any.
 func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kvdv1.RollbackPlan, error) {
 	queues, err := s.queuesUnder(ctx, req.GetNamespaceId(), req.GetPrefix())
 	if err != nil {
@@ -68,6 +125,7 @@ func (s *Service) Rollback(ctx context.Context, req *kvdv1.RollbackRequest) (*kv
 			Prefix:      q.prefix,
 			From:        req.GetFrom(),
 			Through:     req.GetThrough(),
+			IsKey:       req.GetIsKey(),
 		}
 		plan, err := callQueue(ctx, s, q, kvdv1.WriteBack_Rollback_FullMethodName, part, s.rollBack)
 		if err != nil || plan.GetChanges() > 0 {

@@ -94,15 +94,20 @@ func NameLosses(origin string, losses []*kvdv1.Loss) string {
 	return list + " in " + origin
 }
 
-// ResolveLossesCommand returns the start of a command that applies to all of the given losses. It
-// names their writers' directory or, if those declared none, the closest one that contains the keys.
+// ResolveLossesCommand returns the start of a command that applies to all of the given losses.
 func ResolveLossesCommand(origin string, losses []*kvdv1.Loss) string {
+	return "kvctl resolve " + shellword.Quote(LossesURL(origin, losses))
+}
+
+// LossesURL returns the URL of the directory that the writers of the given losses have declared or, if
+// they declared none, of the closest one that contains the keys.
+func LossesURL(origin string, losses []*kvdv1.Loss) string {
 	summary := fsm.Summarize(losses)
 	url := origin + string(summary.GetDirectory())
 	if parent := origin + string(summary.GetParent()); url == origin && isDirectoryURL(parent) {
 		url = parent
 	}
-	return "kvctl resolve " + shellword.Quote(url)
+	return url
 }
 
 // ResolveKeyCommand returns the command that applies a flag such as --discard to one key.
