@@ -3,10 +3,12 @@ package pieces
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/chaos"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 )
 
@@ -38,6 +40,22 @@ type goal struct {
 	// names, as when a node rejoins the cluster under a new ID. It maps each copy's ID to the ID of
 	// the node that reported the copy.
 	reportedAt map[uint64]uint64
+	// givenUp has the IDs of unreachable nodes whose copies must be replaced now, as if the nodes
+	// were dead, because a write is waiting for that (see notices.go).
+	givenUp []uint64
+}
+
+// adjust returns v with the nodes in g.givenUp marked as dead, unless they have returned.
+func (g goal) adjust(v view) view {
+	if len(g.givenUp) > 0 {
+		v.health = maps.Clone(v.health)
+	}
+	for _, node := range g.givenUp {
+		if v.isMember(node) && !v.reachable(node) {
+			v.health[node] = peerhealth.Dead
+		}
+	}
+	return v
 }
 
 // maxCopies is the number of copies that a piece gets once it has waited for its upload to the
@@ -120,6 +138,7 @@ func (g goal) surplus(v view, p *kvdv1.Piece) (ids []uint64) {
 // met reports whether the record of p lists exactly the copies that it should, all synced, so that
 // ensure would have nothing to do unless a node has lost its file.
 func (g goal) met(v view, p *kvdv1.Piece) bool {
+	v = g.adjust(v)
 	if g.cached {
 		return len(v.obsolete(p)) == 0
 	}
@@ -140,7 +159,8 @@ func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kv
 		return 0, err
 	}
 	defer unlock()
-	t := &task{view: m.directory.view, holders: m.holders, leader: l, id: id, goal: g, refused: refusals{}}
+	view := func() view { return g.adjust(m.directory.view()) }
+	t := &task{view: view, holders: m.holders, leader: l, id: id, goal: g, refused: refusals{}}
 	if t.piece, err = l.piece(id); err != nil {
 		return 0, err
 	}
@@ -156,7 +176,7 @@ func (m *Manager) ensure(ctx context.Context, l *leader, id pieceID, g goal) (kv
 			return 0, err
 		}
 	}
-	v := m.directory.view()
+	v := t.view()
 	switch holders := len(v.syncedMembers(t.piece)); {
 	case !fsm.Sealed(t.piece):
 		return kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED, nil

@@ -24,15 +24,16 @@ import (
 //   - A request that syncs or moves a copy for a write carries the revocation, so a new value does
 //     not wait for a further request.
 //   - [Directory.CheckCopies] delays a write that needs other copies until the next poll has carried
-//     the revocation to their holders. The write does not wait for a holder that is down, but it
-//     needs one holder of each piece that has answered.
+//     the revocation to their holders.
+//   - A holder that is down may shut down with its notice before any leader reaches it. The write
+//     therefore also waits until that holder's copies have been replaced, which repair then does
+//     without waiting for peerhealth.DeadAfter.
 //   - While the shard has a dirty piece, every poll carries the revocation until all holders have
 //     answered it. A holder that was down during the write thus loses its notice with the first
 //     poll that reaches it, even if the leader has changed. Only such a poll lets the leader count
 //     on the holder's copies again, for example when another holder wants to stop.
 //
-// A holder that no leader reaches between the write and its own shutdown keeps its notice. Erasing
-// its disk loses no write, because the holder that has answered still reports the piece.
+// A copy of an uploaded value waits for no holder, because the origin can make it from the source.
 //
 // A write that has passed CheckCopies just before the leader sends a notice is not acknowledged,
 // because [Directory.CheckQuorum] fails after its commit. If the client retries that write, the
@@ -56,6 +57,27 @@ type noticeTable struct {
 	mu         sync.Mutex
 	uploadedAt uint64            // the log index of the latest upload notice
 	revokedAt  map[uint64]uint64 // by node, the log index of the latest revocation that it has answered
+	// unrevoked lists, for each piece that a write is waiting for, the holders that are down and may have a notice.
+	unrevoked map[pieceID][]uint64
+}
+
+// requestReplacement makes the next repair pass replace the copies of a piece that are on the given nodes.
+func (t *noticeTable) requestReplacement(id pieceID, nodes []uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.unrevoked == nil {
+		t.unrevoked = map[pieceID][]uint64{}
+	}
+	t.unrevoked[id] = nodes
+}
+
+// takeReplacements returns and forgets the requests of requestReplacement.
+func (t *noticeTable) takeReplacements() map[pieceID][]uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	unrevoked := t.unrevoked
+	t.unrevoked = nil
+	return unrevoked
 }
 
 // recordUploaded must be called before an upload notice with the given log index is sent.
@@ -84,6 +106,29 @@ func (t *noticeTable) mayHaveNotice(node uint64) bool {
 	defer t.mu.Unlock()
 	revokedAt, answered := t.revokedAt[node]
 	return !answered || revokedAt < t.uploadedAt
+}
+
+// revokeNotices reports whether a holder of p may still have an upload notice. It then asks for a revocation to
+// be sent, and for the copies on the holders that are down to be replaced if another holder can supply the data.
+func (d *Directory) revokeNotices(l *leader, v view, p *kvdv1.Piece) (pending bool) {
+	holders := v.syncedMembers(p)
+	var down []uint64
+	for _, m := range holders {
+		switch node := m.GetNodeId(); {
+		case !l.notices.mayHaveNotice(node):
+		case v.reachable(node):
+			pending = true
+			l.notices.revocationRequested.Store(true)
+			d.pollDue.Notify()
+		default:
+			pending = true
+			down = append(down, node)
+		}
+	}
+	if len(down) > 0 && v.countReachable(holders) > 0 {
+		l.notices.requestReplacement(idOf(p), down)
+	}
+	return pending
 }
 
 // revocation returns a notice that revokes all upload notices for the shard so far.

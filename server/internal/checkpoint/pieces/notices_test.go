@@ -2,10 +2,12 @@ package pieces
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/cluster/peerhealth"
 	"github.com/kvd-io/kvd/server/internal/clustertest"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
@@ -31,8 +33,8 @@ func TestHolderThatWasDownLosesItsNotice(t *testing.T) {
 		needed := []*kvdv1.Piece{f.record()}
 		require.Error(t, f.directory.CheckCopies(f.replica.Number, needed))
 		f.poll(f.ctx)
-		require.NoError(t, f.directory.CheckCopies(f.replica.Number, needed))
-		f.commit()
+		require.Error(t, f.directory.CheckCopies(f.replica.Number, needed))
+		f.commit() // as a copy of an uploaded value does, which waits for no holder
 		require.False(t, first.hasNotice)
 		require.True(t, second.hasNotice)
 
@@ -41,6 +43,32 @@ func TestHolderThatWasDownLosesItsNotice(t *testing.T) {
 		second.Unresponsive.Store(false)
 		f.poll(f.ctx)
 		require.False(t, second.hasNotice)
+	})
+}
+
+// A holder that no leader reaches again shuts down with its notice, and reports that nothing depends on it.
+func TestWriteNeverDependsOnAHolderThatMayHaveANotice(t *testing.T) {
+	faults := map[string]func(*fakeHolder){"hung": (*fakeHolder).hang, "cut off": (*fakeHolder).Kill}
+	clustertest.RunCases(t, faults, func(t *testing.T, fault func(*fakeHolder)) {
+		f := newFixture(t)
+		first, second := f.mustOpen()
+		_, err := f.seal()
+		require.NoError(t, err)
+		f.forgetRevocations()
+		first.hasNotice = true
+		second.hasNotice = true
+		fault(second)
+
+		began := time.Now()
+		for f.directory.CheckCopies(f.replica.Number, []*kvdv1.Piece{f.record()}) != nil {
+			require.NoError(t, f.Repair(f.ctx))
+			time.Sleep(pollInterval)
+			require.Less(t, time.Since(began), peerhealth.DeadAfter/2, "the write waits until the holder counts as dead")
+		}
+		for _, node := range SyncedHolders(f.record()) {
+			require.False(t, f.nodes[node-1].hasNotice, "node %d", node)
+		}
+		f.requireCopies(requiredCopies)
 	})
 }
 

@@ -159,8 +159,10 @@ func (m *Manager) repairShard(ctx context.Context, l *leader) error {
 		return err
 	}
 	missing := m.audit(ctx, l, pieces, audits)
+	givenUp := l.notices.takeReplacements()
 	goalOf := func(p usedPiece) goal {
-		return goal{cached: p.use == fsm.Cached, extraCopy: overdue[idOf(p.Piece).blob], reportedAt: reportedAt}
+		id := idOf(p.Piece)
+		return goal{cached: p.use == fsm.Cached, extraCopy: overdue[id.blob], reportedAt: reportedAt, givenUp: givenUp[id]}
 	}
 	pieces = slices.DeleteFunc(pieces, func(p usedPiece) bool {
 		return !missing[idOf(p.Piece)] && goalOf(p).met(v, p.Piece)

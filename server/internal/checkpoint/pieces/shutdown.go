@@ -141,8 +141,8 @@ func (d *Directory) CheckQuorum(shard uint32) error {
 // CheckCopies returns a retryable status error unless a write that needs the given pieces may be
 // committed. Each needs its required copies, which a cached piece may have given up, and one of
 // them on a node that answers and is not stopping. Otherwise the write might never be uploaded, and
-// would block all later ones. No holder that answers may still have an upload notice (see
-// notices.go). This node must lead the shard. CheckCopies does not block.
+// would block all later ones. No holder may still have an upload notice (see notices.go). This node
+// must lead the shard. CheckCopies does not block.
 func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 	l, err := d.leaderOf(shard)
 	if err != nil {
@@ -150,20 +150,18 @@ func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 	}
 	v := d.view()
 	usable := func(m *member) bool { return v.health[m.GetNodeId()] < peerhealth.Stopping }
-	mayHaveNotice := func(m *member) bool { return v.reachable(m.GetNodeId()) && l.notices.mayHaveNotice(m.GetNodeId()) }
-	awaitsRevocation := func(p *kvdv1.Piece) bool { return slices.ContainsFunc(v.syncedMembers(p), mayHaveNotice) }
-	if slices.ContainsFunc(needed, awaitsRevocation) {
-		l.notices.revocationRequested.Store(true)
-		d.pollDue.Notify()
+	awaitsRevocation := make([]bool, len(needed))
+	for i, p := range needed {
+		awaitsRevocation[i] = d.revokeNotices(l, v, p)
 	}
-	for _, p := range needed {
+	for i, p := range needed {
 		var problem string
 		switch {
 		case !slices.ContainsFunc(v.syncedMembers(p), usable):
 			problem = "is on no node that answers; start the nodes that are down, or write the value again"
 		case fsm.SyncedCopies(p) < int(p.GetRequiredCopies()):
 			problem = "has lost a copy, which has not been replaced yet; run kvctl cluster health"
-		case awaitsRevocation(p):
+		case awaitsRevocation[i]:
 			problem = "is on a node that has not answered the shard's leader yet; try again"
 		default:
 			continue
