@@ -30,14 +30,16 @@ var ErrStalled = fmt.Errorf("%w: no response; check the network or mount between
 type operation struct {
 	call    func(context.Context) error
 	timeout *requestTimeout
+	// background marks the probe of a request that only checks the origin, so that no client needs it.
+	background bool
 }
 
 func (o *Origin) readOperation(call func(context.Context) error) operation {
-	return operation{call, o.readTimeouts.start(readTimeout)}
+	return operation{call: call, timeout: o.readTimeouts.start(readTimeout)}
 }
 
 func (o *Origin) writeOperation(call func(context.Context) error) operation {
-	return operation{call, o.writeTimeouts.start(writeTimeout)}
+	return operation{call: call, timeout: o.writeTimeouts.start(writeTimeout)}
 }
 
 // request makes a request about one object.
@@ -45,20 +47,36 @@ func (o *Origin) request(ctx context.Context, key string, call func(context.Cont
 	if err := checkKeyOrMarker(key); err != nil {
 		return err
 	}
-	probe := func(ctx context.Context) error {
-		err := o.readStart(ctx, key)
-		// A store may reject one key only. That is no fault if it still serves another.
-		rejected := IsFault(err) && !errors.Is(err, ErrUnavailable)
-		if served := o.served.Load(); rejected && served != nil {
-			return o.readStart(ctx, *served)
-		}
-		return err
-	}
-	err := o.retry(ctx, key, o.readOperation(call), operation{probe, o.readTimeouts.startProbe()})
+	err := o.retry(ctx, key, o.readOperation(call), o.probeOfKey(ctx, key))
 	if err == nil {
 		o.served.Store(&key)
 	}
 	return err
+}
+
+// probeOfKey returns the probe for a request about one object.
+func (o *Origin) probeOfKey(ctx context.Context, key string) operation {
+	return o.probeOperation(ctx, func(ctx context.Context) error {
+		err := o.readStart(ctx, key)
+		// A store may reject one key only. That is no fault if it still serves another.
+		rejected := IsFault(err) && !errors.Is(err, ErrUnavailable)
+		if served := o.served.Load(); rejected && served != nil && *served != key {
+			return o.readStart(ctx, *served)
+		}
+		return err
+	})
+}
+
+// probeOperation returns the probe for a request that has the given context.
+func (o *Origin) probeOperation(ctx context.Context, call func(context.Context) error) operation {
+	return operation{call: call, timeout: o.readTimeouts.startProbe(), background: ctx.Value(backgroundKey{}) != nil}
+}
+
+type backgroundKey struct{}
+
+// inBackground returns a context for the requests with which a node checks an origin by itself.
+func inBackground(ctx context.Context) context.Context {
+	return context.WithValue(ctx, backgroundKey{}, true)
 }
 
 // readStart makes one attempt to read the start of an object, and discards the data.
@@ -85,7 +103,7 @@ func (o *Origin) requestPage(
 		_, err := fetch(ctx)
 		return err
 	}
-	err := o.retry(ctx, prefix, o.readOperation(call), operation{probe, o.readTimeouts.startProbe()})
+	err := o.retry(ctx, prefix, o.readOperation(call), o.probeOperation(ctx, probe))
 	return page, err
 }
 
@@ -154,7 +172,7 @@ func (o *Origin) attempt(ctx context.Context, key string, op, probe operation) e
 	}
 	o.monitor.begin()
 	took, err := op.run(o.partitions.connections.attach(ctx), o.monitor.progress)
-	if o.monitor.end(err, probe) {
+	if recoveries := o.monitor.end(err, probe); o.recoveries.Swap(recoveries) < recoveries {
 		o.partitions.reset()
 	}
 	o.partitions.release(ticket, err, took)

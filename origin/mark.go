@@ -122,11 +122,31 @@ func (o *Origin) markedDir(key string) string {
 // CheckMark returns [ErrMisconfigured] if the origin lacks the required mark, unless this node may
 // recreate it.
 func (o *Origin) CheckMark(ctx context.Context) error {
+	ctx = inBackground(ctx)
 	var errs []error
 	for _, dir := range slices.Backward(o.markedDirs()) {
 		errs = append(errs, o.wrap("stat", dir+markKey(o.mark.idOf(dir)), o.checkMark(ctx, dir)))
 	}
 	return cmp.Or(errs...)
+}
+
+// Ping looks up the newest required mark, so that [Origin.Fault] is up to date although nobody uses the origin. If
+// the origin is failing already, Ping sends nothing, and only keeps the monitor probing.
+func (o *Origin) Ping(ctx context.Context) {
+	ctx = inBackground(ctx)
+	dirs := o.markedDirs()
+	dir := dirs[len(dirs)-1]
+	key := dir + markKey(o.mark.idOf(dir))
+	if !o.monitor.takeOver(o.probeOfKey(ctx, key)) {
+		_ = o.statMark(ctx, key) // The monitor has seen the outcome.
+	}
+}
+
+func (o *Origin) statMark(ctx context.Context, key string) error {
+	return o.request(ctx, key, func(ctx context.Context) error {
+		_, err := o.driver.Stat(ctx, key)
+		return err
+	})
 }
 
 // checkMark checks the mark that a write of the named object requires.
@@ -139,10 +159,7 @@ func (o *Origin) checkMark(ctx context.Context, name string) error {
 	began := time.Now()
 	id := o.mark.idOf(dir)
 	key := dir + markKey(id)
-	err := o.request(ctx, key, func(ctx context.Context) error {
-		_, err := o.driver.Stat(ctx, key)
-		return err
-	})
+	err := o.statMark(ctx, key)
 	inBucket := o.location.Bucket != ""
 	switch {
 	case err == nil && inBucket:

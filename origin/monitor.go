@@ -21,12 +21,15 @@ const (
 	// otherwise take each turn that an overloaded origin has for the retry.
 	probeAfter = outageAfter / 2
 
-	// A failing origin is probed every probeInterval while it has callers, and every
+	// During an outage, an origin is probed every probeInterval while it has callers, and every
 	// idleProbeInterval if it has none or a probe hangs. Its failure is forgotten when it has had no
 	// callers for forgetAfter.
 	probeInterval     = 500 * time.Millisecond
 	idleProbeInterval = 5 * time.Second
 	forgetAfter       = 10 * time.Minute
+	// Nobody waits for the probes of an origin that refuses requests, because callers still send
+	// their own. The interval therefore grows with the age of the refusal, up to maxProbeInterval.
+	maxProbeInterval = 20 * time.Second
 )
 
 // Fault describes why a node cannot use an origin.
@@ -48,6 +51,9 @@ func (o *Origin) TimedOut(err error) bool {
 // A monitor tracks whether an origin answers. During an outage, requests fail without being sent, so
 // that their callers turn to other nodes, and the monitor probes the origin in their place. It
 // probes with the latest request, so that one bad object cannot prolong an outage for the others.
+//
+// A node's reads and uploads of one URL share a monitor (see [Origin.ShareMonitor]). Different URLs do
+// not, even in one store, because an answer for one would hide that another is denied.
 type monitor struct {
 	ctx    context.Context // of the probes
 	cancel context.CancelFunc
@@ -63,10 +69,12 @@ type monitor struct {
 	failure     error // the latest since the last answer
 	probe       operation
 	wanted      time.Time // when probe was set
-	probing     bool
-	probes      int  // in flight
-	recovered   bool // an outage has ended, and end has not reported that yet
-	losses      lossRate
+	// needed is when the current failure last affected a request other than a background check.
+	needed     time.Time
+	probing    bool
+	probes     int    // in flight
+	recoveries uint64 // the number of outages that have ended
+	losses     lossRate
 }
 
 func newMonitor() *monitor {
@@ -84,6 +92,9 @@ func (m *monitor) fault() *Fault {
 	defer m.mu.Unlock()
 	silence := time.Since(m.silentSince)
 	switch {
+	case isMissingDir(m.failure) && time.Since(m.needed) >= forgetAfter:
+		// A namespace outlives its job, whose owner may have removed the directory since.
+		return nil
 	case m.failure != nil && silence >= outageAfter:
 		return &Fault{m.failure, silence}
 	case m.inFlight > 0 && silence >= hungAfter:
@@ -110,9 +121,26 @@ func (m *monitor) outage(probe operation) error {
 	if !m.inOutageLocked() {
 		return nil
 	}
+	m.adoptLocked(probe)
+	return m.failure
+}
+
+// takeOver adopts the probe and returns true if the origin is failing in any way.
+func (m *monitor) takeOver(probe operation) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.failure != nil {
+		m.adoptLocked(probe)
+	}
+	return m.failure != nil
+}
+
+func (m *monitor) adoptLocked(probe operation) {
 	m.probe = probe
 	m.wanted = time.Now()
-	return m.failure
+	if !probe.background {
+		m.needed = m.wanted
+	}
 }
 
 func (m *monitor) inOutage() bool {
@@ -143,14 +171,17 @@ func (m *monitor) progress() {
 }
 
 func (m *monitor) progressLocked() {
-	m.recovered = m.recovered || m.inOutageLocked()
+	if m.inOutageLocked() {
+		m.recoveries++
+	}
 	m.answered.Store(true)
 	m.failure = nil
+	m.needed = time.Time{}
 	m.silentSince = time.Now()
 }
 
-// end records the outcome of an attempt. It returns true once after each outage.
-func (m *monitor) end(err error, probe operation) (recovered bool) {
+// end records the outcome of an attempt. It returns the number of outages that have ended.
+func (m *monitor) end(err error, probe operation) (recoveries uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.inFlight--
@@ -166,15 +197,12 @@ func (m *monitor) end(err error, probe operation) (recovered bool) {
 		// Callers with short deadlines never see an attempt time out. Let a probe find out.
 		m.failLocked(ErrStalled, probe)
 	}
-	recovered = m.recovered
-	m.recovered = false
-	return recovered
+	return m.recoveries
 }
 
 func (m *monitor) failLocked(err error, probe operation) {
 	m.failure = err
-	m.probe = probe
-	m.wanted = time.Now()
+	m.adoptLocked(probe)
 	if !m.probing {
 		m.probing = m.prober.Go(m.probeWhileFailing)
 	}
@@ -184,14 +212,12 @@ func (m *monitor) probeWhileFailing() {
 	var probed time.Time
 	for syncutil.Sleep(m.ctx, probeInterval) {
 		m.mu.Lock()
-		idle := time.Since(m.wanted)
-		if idle >= forgetAfter {
+		if time.Since(m.wanted) >= forgetAfter {
 			m.failure = nil
 		}
 		m.probing = m.failure != nil
 		done := !m.probing
-		prompt := idle < idleProbeInterval && m.probes == 0
-		due := time.Since(m.silentSince) >= probeAfter && (prompt || time.Since(probed) >= idleProbeInterval)
+		due := time.Since(m.silentSince) >= probeAfter && time.Since(probed) >= m.probePauseLocked()
 		probe := m.probe
 		m.mu.Unlock()
 		if done {
@@ -202,6 +228,18 @@ func (m *monitor) probeWhileFailing() {
 			m.prober.Go(func() { m.runProbe(probe) })
 		}
 	}
+}
+
+// probePauseLocked returns the least time between the starts of two probes.
+func (m *monitor) probePauseLocked() time.Duration {
+	silence := time.Since(m.silentSince)
+	switch {
+	case silence >= outageAfter && !errors.Is(m.failure, ErrUnavailable):
+		return min(max(silence/8, idleProbeInterval), maxProbeInterval)
+	case time.Since(m.needed) < idleProbeInterval && m.probes == 0:
+		return 0
+	}
+	return idleProbeInterval
 }
 
 func (m *monitor) runProbe(probe operation) {

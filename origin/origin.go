@@ -55,7 +55,9 @@ type Origin struct {
 	scanned atomic.Uint64          // see ScannedPages
 	served  atomic.Pointer[string] // the key of the latest request that succeeded
 
-	enforced sync.Map // for each changeKind that has been tested, whether its conditions are enforced
+	recoveries atomic.Uint64 // the monitor's count of ended outages, as of the last reset of partitions
+
+	enforced sync.Map // for each condition that has been tested, whether the bucket enforces it
 }
 
 // Open returns the origin at a canonical URL (see objecturl.URL.Dir), in the narrowest store that
@@ -98,6 +100,13 @@ func openDriver(stores []Store, url string) (Driver, error) {
 		return nil, errors.New(`the path is too long, or has control characters or empty, "." or ".." elements`)
 	}
 	return s.Open(path)
+}
+
+// ShareMonitor makes o and another origin with the same URL notice outages together. They keep their own limits,
+// and report the same [Origin.Fault]. Closing either ends the probes of both. Call it before any other method.
+func (o *Origin) ShareMonitor(other *Origin) {
+	o.monitor.close()
+	o.monitor = other.monitor
 }
 
 // URL returns the URL that was passed to Open.

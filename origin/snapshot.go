@@ -31,7 +31,7 @@ func (o *Origin) CurrentSnapshot(ctx context.Context) (name string, err error) {
 		_, err := s.CurrentSnapshot(ctx)
 		return err
 	}
-	err = o.retry(ctx, "", o.readOperation(call), operation{probe, o.readTimeouts.startProbe()})
+	err = o.retry(ctx, "", o.readOperation(call), o.probeOperation(ctx, probe))
 	return name, o.wrap("resolve", "", err)
 }
 

@@ -32,6 +32,17 @@ func (badCredentials) Is(target error) bool { return target == ErrCredentials }
 // BadCredentials is like [MaybeTransient], and also makes the error match [ErrCredentials].
 func BadCredentials(err error) error { return MaybeTransient(badCredentials{err}) }
 
+// A vanishedDir is the ErrTransient of a directory that has worked, and is now missing or empty.
+type vanishedDir struct{ error }
+
+func (e vanishedDir) Unwrap() error { return e.error }
+
+// isMissingDir reports whether err says that an origin's directory is missing or empty.
+func isMissingDir(err error) bool {
+	_, vanished := errors.AsType[vanishedDir](err)
+	return vanished || errors.Is(err, ErrNoDir) || errors.Is(err, ErrEmptyDir)
+}
+
 // A Classifier remembers whether a configuration has worked since the process began. It is safe for
 // concurrent use, and its zero value has seen no request.
 type Classifier struct {
@@ -66,8 +77,11 @@ func (c *Classifier) Classify(err error) error {
 		return err
 	}
 	transient := Answered(fmt.Errorf("%w: it worked before, but now reports %v", ErrTransient, err))
-	if errors.Is(err, ErrCredentials) {
+	switch {
+	case errors.Is(err, ErrCredentials):
 		return badCredentials{transient}
+	case isMissingDir(err):
+		return vanishedDir{transient}
 	}
 	return transient
 }

@@ -2,7 +2,6 @@ package grpcapi
 
 import (
 	"context"
-	"slices"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
@@ -48,16 +47,4 @@ func (o newOrigins) Mark(ctx context.Context, ns *kvdv1.NamespaceInfo) error {
 	}
 	o.backend.WriteBack.AnnounceMark(ctx, ns)
 	return nil
-}
-
-// originFaults describes the origins that this node cannot read, once for each namespace.
-func (b *Backend) originFaults() []*kvdv1.OriginFault {
-	faults := b.Cache.OriginFaults()
-	for _, f := range b.WriteBack.OriginFaults() {
-		sameNamespace := func(other *kvdv1.OriginFault) bool { return other.GetNamespace() == f.GetNamespace() }
-		if !slices.ContainsFunc(faults, sameNamespace) {
-			faults = append(faults, f)
-		}
-	}
-	return faults
 }

@@ -308,15 +308,14 @@ func (s *Service) OriginFaults() []*kvdv1.OriginFault {
 			continue
 		}
 		if f := st.origin.raw.Fault(); f != nil {
-			faults = append(faults, DescribeFault(st.origin.counts.name, st.origin.raw.URL(), f))
+			faults = append(faults, describeFault(st.origin.counts.name, st.origin.raw.URL(), f))
 		}
 	}
 	slices.SortFunc(faults, func(a, b *kvdv1.OriginFault) int { return cmp.Compare(a.Namespace, b.Namespace) })
 	return faults
 }
 
-// DescribeFault converts the fault of a namespace's origin for the node's status.
-func DescribeFault(namespace, url string, f *origin.Fault) *kvdv1.OriginFault {
+func describeFault(namespace, url string, f *origin.Fault) *kvdv1.OriginFault {
 	return &kvdv1.OriginFault{
 		Namespace:  namespace,
 		Origin:     url,

@@ -227,12 +227,27 @@ func (s *Service) openStore(namespace uint32) *store {
 // OpenOrigin returns a new connection to a namespace's origin, which the caller must close, or a
 // status error. It performs no I/O.
 func (s *Service) OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
-	return s.OpenOriginWith(ns, s.originMemory)
+	return s.openOrigin(ns, s.originMemory)
 }
 
-// OpenOriginWith is like [Service.OpenOrigin], but the connection's data in flight counts against
-// the given memory limit instead of the one that the cache's reads share.
-func (s *Service) OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error) {
+// OpenForUploads is like [Service.OpenOrigin], but the connection's data in flight counts against
+// the given memory limit instead of the one that the cache's reads share. It shares the monitor of
+// the namespace's reads, so [Service.OriginFaults] covers it. Close it only once the namespace has
+// been dropped or the node stops.
+func (s *Service) OpenForUploads(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error) {
+	st, err := s.store(ns)
+	if err != nil {
+		return nil, err
+	}
+	o, err := s.openOrigin(ns, memory)
+	if err != nil {
+		return nil, err
+	}
+	o.ShareMonitor(st.origin.raw)
+	return o, nil
+}
+
+func (s *Service) openOrigin(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error) {
 	open := origin.Open
 	if ns.HasQueue() || meta.IsUnnamed(ns) { // a grant's URL may be empty until its first write
 		open = origin.OpenWritable

@@ -2,7 +2,6 @@ package writeback
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -16,8 +15,6 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
-	"github.com/kvd-io/kvd/origin"
-	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 )
 
@@ -80,7 +77,7 @@ func (s *Service) watchMarks(ctx context.Context) {
 		for _, ns := range s.cfg.Namespaces.List() {
 			due := ns.HasQueue() && time.Since(seen[ns.GetId()]) >= markCheckInterval
 			// An error is ignored here, because an upload to the origin makes the same check, and
-			// reports its failure. So does OriginFaults, if the origin has never worked.
+			// reports its failure. The origin's monitor reports an outage or a denial at once.
 			if due && s.checkMark(ctx, ns) == nil {
 				seen[ns.GetId()] = time.Now()
 			}
@@ -99,30 +96,6 @@ func (s *Service) checkMark(ctx context.Context, ns *kvdv1.NamespaceInfo) error 
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	return o.CheckMark(ctx)
-}
-
-// OriginFaults describes the writable origins whose store has failed ever since this node started, as it
-// does if the node's credentials are wrong. The node looks for their marks at once, so it knows that
-// before any client asks. Once a store has worked, a fault may concern only writes, or only a job that
-// has ended, so reads and uploads report it if it affects them.
-func (s *Service) OriginFaults() []*kvdv1.OriginFault {
-	namespaces := s.cfg.Namespaces.List()
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	var faults []*kvdv1.OriginFault
-	for _, ns := range namespaces {
-		o := s.mu.origins[ns.GetId()]
-		if o == nil || o.HasWorked() {
-			continue
-		}
-		f := o.Fault()
-		// A namespace outlives its job, whose owner may have removed the directory since.
-		if f == nil || errors.Is(f.Err, origin.ErrNoDir) || errors.Is(f.Err, origin.ErrEmptyDir) {
-			continue
-		}
-		faults = append(faults, readthrough.DescribeFault(ns.GetName(), o.URL(), f))
-	}
-	return faults
 }
 
 // isMarkOrphaned reports whether this node must upload to a namespace's bucket, and no live node

@@ -57,7 +57,7 @@ type Shards interface {
 
 // Cache gives access to origins. readthrough.Service implements it.
 type Cache interface {
-	OpenOriginWith(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error)
+	OpenForUploads(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error)
 	MarkID(url string) string
 	DescribeAtOwner(
 		ctx context.Context, ns *kvdv1.NamespaceInfo, key string, maxAge time.Duration,
@@ -259,6 +259,7 @@ func (s *Service) Run(ctx context.Context) {
 	defer s.running.Wait()
 	s.recordQueueErrors()
 	s.running.Go(func() { s.watchMarks(ctx) })
+	s.running.Go(func() { s.pingOrigins(ctx) })
 	s.running.Go(func() {
 		for syncutil.Sleep(ctx, diskInterval) {
 			s.makeRoom(ctx)
@@ -404,7 +405,7 @@ func (s *Service) origin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 	if o := s.mu.origins[ns.GetId()]; o != nil {
 		return o, nil
 	}
-	o, err := s.cfg.Cache.OpenOriginWith(ns, s.memory)
+	o, err := s.cfg.Cache.OpenForUploads(ns, s.memory)
 	if err != nil {
 		return nil, err
 	}

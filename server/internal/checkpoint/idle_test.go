@@ -1,0 +1,118 @@
+package checkpoint_test
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/servertest"
+	"github.com/kvd-io/kvd/test/framework/s3test"
+)
+
+// An idleFixture is a cluster whose jobs have written to s3://lab and ended.
+type idleFixture struct {
+	*servertest.WritableFixture
+	fault    atomic.Pointer[func(context.Context) error] // answers the bucket's requests, if set
+	requests atomic.Int64
+}
+
+// withIdleCluster gives each of the jobs a namespace of its own.
+func withIdleCluster(t *testing.T, jobs int, f func(*testing.T, *idleFixture)) {
+	servertest.Virtual(t, func(t *testing.T) {
+		c := &idleFixture{}
+		var bucket s3test.Memory
+		store := bucket.Store("lab", func(ctx context.Context, _ s3test.Request, serve func() error) error {
+			c.requests.Add(1)
+			if fault := c.fault.Load(); fault != nil {
+				return (*fault)(ctx)
+			}
+			return serve()
+		})
+		c.WritableFixture = servertest.StartWritableWithConfig(t, 3, 0, func(cfg *server.Config) {
+			cfg.Stores = append(cfg.Stores, store)
+		})
+		c.Ctx = t.Context()
+		for i := range jobs {
+			cfg := c.ClientConfig
+			cfg.Namespace = fmt.Sprintf("s3://lab/job-%d/", i)
+			cfg.Writable = true
+			c.Grant(cfg.Namespace)
+			job, err := core.Dial(c.Ctx, cfg)
+			require.NoError(t, err)
+			_, err = job.Put(c.Ctx, []byte("final.pt"), []byte("weights"))
+			require.NoError(t, err)
+			require.NoError(t, job.Flush(c.Ctx, nil, nil))
+			require.NoError(t, job.Close())
+		}
+		time.Sleep(35 * time.Second) // until the nodes have made their first periodic check of the marks
+		f(t, c)
+	})
+}
+
+// requestsInAMinute returns the number of requests that the bucket gets in the next minute.
+func (c *idleFixture) requestsInAMinute() int64 {
+	before := c.requests.Load()
+	time.Sleep(time.Minute)
+	return c.requests.Load() - before
+}
+
+func deny(context.Context) error { return origin.Answered(origin.ErrDenied) }
+
+func TestIdleClusterNoticesThatItsBucketFails(t *testing.T) {
+	faults := map[string]func(context.Context) error{
+		"denied": deny,
+		"down":   func(context.Context) error { return origin.Answered(origin.ErrUnavailable) },
+		"frozen": func(ctx context.Context) error {
+			<-ctx.Done()
+			return ctx.Err()
+		},
+	}
+	withIdleCluster(t, 1, func(t *testing.T, c *idleFixture) {
+		for name, fault := range faults {
+			require.Empty(t, failingNodes(c.WritableFixture), name)
+			c.fault.Store(&fault)
+			time.Sleep(15 * time.Second)
+			require.Equal(t, []uint64{1, 2, 3}, failingNodes(c.WritableFixture), name)
+			c.fault.Store(nil)
+			time.Sleep(15 * time.Second)
+		}
+		require.Empty(t, failingNodes(c.WritableFixture))
+	})
+}
+
+func TestIdleClusterRarelyAsksItsBucket(t *testing.T) {
+	const nodes, pingsPerMinute = 3, 13
+	withIdleCluster(t, 4, func(t *testing.T, c *idleFixture) {
+		require.LessOrEqual(t, c.requestsInAMinute(), int64(nodes*pingsPerMinute), "for all namespaces together")
+	})
+	withIdleCluster(t, 1, func(t *testing.T, c *idleFixture) {
+		c.fault.Store(new(deny))
+		c.StopNode(2)
+		require.NoError(t, c.StartNode(2))
+		time.Sleep(time.Minute)
+		require.LessOrEqual(t, c.requestsInAMinute(), int64(nodes*pingsPerMinute), "while it is denied")
+		require.Equal(t, []uint64{1, 2, 3}, failingNodes(c.WritableFixture))
+	})
+}
+
+func TestRemovedDirectoryIsAFaultOnceItIsUsed(t *testing.T) {
+	servertest.WithWritable(t, 1, 0, func(t *testing.T, w *servertest.WritableFixture) {
+		w.Store("final.pt", []byte("weights"))
+		w.Flush()
+		require.NoError(t, os.RemoveAll(w.Dir))
+		time.Sleep(20 * time.Second)
+		require.Empty(t, failingNodes(w))
+
+		w.Store("next.pt", []byte("weights"))
+		time.Sleep(10 * time.Second)
+		require.Equal(t, []uint64{1}, failingNodes(w))
+	})
+}
