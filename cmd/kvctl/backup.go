@@ -236,6 +236,10 @@ func newBackupFile(cmd *cobra.Command, file string, overwrite bool) (*backupFile
 	if file == "" {
 		return nil, usagef("the FILE argument is empty: specify a file name, or - for standard output")
 	}
+	if meansURL(file) {
+		return nil, usagef("backup writes a local file, and %s is a URL: name a local file, or - for standard output",
+			withoutQuery(file))
+	}
 	if info, err := os.Stat(file); err == nil && !info.Mode().IsRegular() {
 		return nil, usagef("%s is not a regular file: specify a file name, or - for standard output", file)
 	}

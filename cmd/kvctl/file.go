@@ -20,6 +20,9 @@ import (
 
 // checkFile validates the output path, so that a mistake is reported before the value is fetched.
 func checkFile(path string) error {
+	if meansURL(path) {
+		return usagef("--file %s: is a URL; name a local file", withoutQuery(path))
+	}
 	dir := filepath.Dir(path)
 	switch info, err := os.Stat(dir); {
 	case errors.Is(err, fs.ErrNotExist):

@@ -126,6 +126,10 @@ func (r *restoreRun) open(cmd *cobra.Command, name string) error {
 	if name == "" {
 		return usagef("the FILE argument is empty: specify a backup file, or - for standard input")
 	}
+	if meansURL(name) {
+		return usagef("restore reads a local file, and %s is a URL: name a local file, or - for standard input",
+			withoutQuery(name))
+	}
 	f, err := os.Open(name)
 	if err != nil {
 		return usagef("%w", err)
