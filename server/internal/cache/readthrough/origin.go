@@ -303,12 +303,9 @@ func (s *Service) OriginFaults() []*kvdv1.OriginFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var faults []*kvdv1.OriginFault
-	for _, st := range s.mu.stores {
-		if st.origin == nil {
-			continue
-		}
-		if f := st.origin.raw.Fault(); f != nil {
-			faults = append(faults, describeFault(st.origin.counts.name, st.origin.raw.URL(), f))
+	for _, o := range s.mu.origins {
+		if f := o.Fault(); f != nil {
+			faults = append(faults, describeFault(o.namespace, o.URL(), f))
 		}
 	}
 	slices.SortFunc(faults, func(a, b *kvdv1.OriginFault) int { return cmp.Compare(a.Namespace, b.Namespace) })
@@ -328,15 +325,9 @@ func describeFault(namespace, url string, f *origin.Fault) *kvdv1.OriginFault {
 func (s *Service) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, st := range s.mu.stores {
-		st.closeOrigin()
+	for _, o := range s.mu.origins {
+		_ = o.Close()
 	}
 	s.saveStamps()
 	s.stamps.close()
-}
-
-func (st *store) closeOrigin() {
-	if st.origin != nil {
-		_ = st.origin.raw.Close()
-	}
 }

@@ -99,7 +99,8 @@ type Service struct {
 
 	mu struct {
 		sync.Mutex
-		stores      map[uint32]*store // by namespace ID
+		stores      map[uint32]*store      // by namespace ID
+		origins     map[uint32]namedOrigin // by namespace ID; a namespace can have one without a store
 		suspensions map[uint64]suspension
 	}
 }
@@ -122,6 +123,7 @@ func New(cfg Config) *Service {
 		cfg.Logger.Warn("failed to load the stamps of cached files; the files may be read again", "err", err)
 	}
 	s.mu.stores = map[uint32]*store{}
+	s.mu.origins = map[uint32]namedOrigin{}
 	s.mu.suspensions = map[uint64]suspension{}
 	registerDiskMetrics(cfg.Metrics, cfg.Disk)
 	return s
@@ -147,13 +149,31 @@ func (s *Service) store(ns *kvdv1.NamespaceInfo) (*store, error) {
 	if st := s.mu.stores[namespace]; st != nil {
 		return st, nil
 	}
-	o, err := s.OpenOrigin(ns)
+	o, err := s.originLocked(ns)
 	if err != nil {
 		return nil, err
 	}
 	counts := s.metrics.forNamespace(ns.GetName())
 	s.applyQuota(ns)
 	return s.addStoreLocked(ns, &meteredOrigin{o, counts, s.cfg.Logger}), nil
+}
+
+// A namedOrigin is the origin through which a namespace reads.
+type namedOrigin struct {
+	*origin.Origin
+	namespace string
+}
+
+// originLocked returns the origin through which a namespace reads, and opens it on first use.
+func (s *Service) originLocked(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
+	if o, ok := s.mu.origins[ns.GetId()]; ok {
+		return o.Origin, nil
+	}
+	o, err := s.OpenOrigin(ns)
+	if err == nil {
+		s.mu.origins[ns.GetId()] = namedOrigin{Origin: o, namespace: ns.GetName()}
+	}
+	return o, err
 }
 
 func errNoOrigin(ns *kvdv1.NamespaceInfo) error {
@@ -235,7 +255,9 @@ func (s *Service) OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error) {
 // the namespace's reads, so [Service.OriginFaults] covers it. Close it only once the namespace has
 // been dropped or the node stops.
 func (s *Service) OpenForUploads(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error) {
-	st, err := s.store(ns)
+	s.mu.Lock()
+	reads, err := s.originLocked(ns)
+	s.mu.Unlock()
 	if err != nil {
 		return nil, err
 	}
@@ -243,7 +265,7 @@ func (s *Service) OpenForUploads(ns *kvdv1.NamespaceInfo, memory *origin.Memory)
 	if err != nil {
 		return nil, err
 	}
-	o.ShareMonitor(st.origin.raw)
+	o.ShareMonitor(reads)
 	return o, nil
 }
 
@@ -295,7 +317,7 @@ func (s *Service) saveStamps() {
 	}
 }
 
-// closeDropped closes the chunk stores of dropped namespaces and returns the others.
+// closeDropped closes the chunk stores and origins of dropped namespaces, and returns the other stores.
 func (s *Service) closeDropped(namespaces *meta.Namespaces) (open []*store) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -305,8 +327,13 @@ func (s *Service) closeDropped(namespaces *meta.Namespaces) (open []*store) {
 			continue
 		}
 		st.close()
-		st.closeOrigin()
 		delete(s.mu.stores, id)
+	}
+	for id, o := range s.mu.origins {
+		if namespaces.Dropped(id) {
+			_ = o.Close()
+			delete(s.mu.origins, id)
+		}
 	}
 	return open
 }
