@@ -165,6 +165,11 @@ type Lender interface {
 	// Lend lets the target read shareable memory for as long as the connection lasts. A connection lends
 	// only one Memory, and later calls return the outcome of the first.
 	Lend(ctx context.Context, m *Memory) error
+	// CanLendFiles reports whether the target supports LendFile.
+	CanLendFiles() bool
+	// LendFile lets the target also read a memfd, until recall is called once. It returns the offset at
+	// which ReadLent finds the file's first byte, or ErrExhausted if too many files are lent.
+	LendFile(ctx context.Context, fd int) (offset uint64, recall func(), err error)
 }
 
 // Borrower is implemented by the endpoints of a Lender.

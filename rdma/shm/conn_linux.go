@@ -34,6 +34,7 @@ type conn struct {
 
 	lending atomic.Bool   // Lend has been called
 	lent    chan struct{} // closed when the server has the memory
+	files   lentFiles
 
 	mu struct {
 		sync.Mutex
@@ -62,6 +63,7 @@ func newConn(in *initiator, sock *net.UnixConn, a answer, tid uint32, liveness, 
 		unmapped: make(chan struct{}),
 		lent:     make(chan struct{}),
 	}
+	c.files.used = make([]bool, min(load64(page, offSlots), fileSlots))
 	c.mu.waiting = make(map[rdma.RegionID]*request)
 	c.mu.changed = make(chan struct{})
 	c.table.Store(&table{alive: livenessWord(liveness), tid: tid, state: wordAt(page, offWord), regions: &c.regions})
@@ -222,6 +224,9 @@ func (c *conn) handle(msg []byte, fds []int) error {
 	case msgLent:
 		closeFDs(fds)
 		return c.confirmLoan()
+	case msgFileLent:
+		closeFDs(fds)
+		return c.confirmFile()
 	default:
 		closeFDs(fds)
 		return fmt.Errorf("%w: shm: message of unknown type %d", rdma.ErrHandshake, msg[0])

@@ -27,9 +27,9 @@ type endpoint struct {
 	mu struct {
 		sync.Mutex
 		expiry  *time.Timer
-		sock    *net.UnixConn // nil until the client connects
-		page    *rdma.Memory  // connection status page; nil unless connected
-		lent    *os.File      // the client's memory; nil unless it has lent some
+		sock    *net.UnixConn           // nil until the client connects
+		page    *rdma.Memory            // connection status page; nil unless connected
+		lent    [1 + fileSlots]*os.File // the client's memory, by slot
 		granted map[rdma.RegionID]struct{}
 		revoked uint64 // number of regions revoked; published in the connection page
 		ended   bool
@@ -73,6 +73,7 @@ func (e *endpoint) attach(c *net.UnixConn) error {
 	store64(page.Bytes(), offProcess, e.target.liveness.process)
 	store64(page.Bytes(), offNode, e.target.cfg.NodeID)
 	store64(page.Bytes(), offBoot, e.target.cfg.BootID)
+	store64(page.Bytes(), offSlots, fileSlots)
 
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -105,22 +106,27 @@ func (e *endpoint) serve() (reason uint64, err error) {
 		if err != nil {
 			return endProtocol, err
 		}
-		if msg[0] == msgLend {
-			if err := e.borrow(fds); err != nil {
+		switch {
+		case msg[0] == msgLend:
+			err = e.borrow(0, fds, msgLent)
+		case msg[0] == msgLendFile:
+			err = e.borrowFile(msg, fds)
+		case len(fds) > 0:
+			closeFDs(fds)
+			err = fmt.Errorf("%w: shm: received an unexpected file descriptor", rdma.ErrHandshake)
+		case msg[0] == msgRecallFile:
+			err = e.returnFile(msg)
+		default:
+			id, err := decodeGetRegion(msg)
+			if err != nil {
 				return endProtocol, err
 			}
-			continue
+			if err := e.grant(id); err != nil {
+				return endStuck, err
+			}
 		}
-		if len(fds) > 0 {
-			closeFDs(fds)
-			return endProtocol, fmt.Errorf("%w: shm: received an unexpected file descriptor", rdma.ErrHandshake)
-		}
-		id, err := decodeGetRegion(msg)
 		if err != nil {
 			return endProtocol, err
-		}
-		if err := e.grant(id); err != nil {
-			return endStuck, err
 		}
 	}
 }
@@ -189,9 +195,7 @@ func (e *endpoint) end(reason uint64) {
 	}
 	sock, page := e.mu.sock, e.mu.page
 	e.mu.page = nil
-	if e.mu.lent != nil {
-		_ = e.mu.lent.Close()
-	}
+	closeFiles(e.mu.lent[:])
 	if page != nil {
 		store64(page.Bytes(), offWord, stateEnded|reason)
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"os"
 
 	"golang.org/x/sys/unix"
@@ -49,30 +48,35 @@ func (c *conn) confirmLoan() error {
 	}
 }
 
-// borrow handles msgLend, and takes ownership of fds.
-func (e *endpoint) borrow(fds []int) error {
+// borrow puts lent memory in a slot, and sends the confirmation. It takes ownership of fds.
+func (e *endpoint) borrow(slot byte, fds []int, confirmation byte) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if len(fds) != 1 || e.mu.lent != nil || e.mu.ended {
+	if len(fds) != 1 || e.mu.lent[slot] != nil || e.mu.ended {
 		closeFDs(fds)
-		return errors.New("shm: a connection can lend only one memory")
+		return errors.New("shm: a slot can hold only one lent memory")
 	}
 	// Only memory has seals. A read of any other file could block forever.
 	if _, err := unix.FcntlInt(uintptr(fds[0]), unix.F_GET_SEALS, 0); err != nil {
 		closeFDs(fds)
 		return fmt.Errorf("shm: the lent file is not a memfd: %w", err)
 	}
-	e.mu.lent = os.NewFile(uintptr(fds[0]), "lent memory")
-	return sendNow(e.mu.sock, []byte{msgLent})
+	e.mu.lent[slot] = os.NewFile(uintptr(fds[0]), "lent memory")
+	return sendNow(e.mu.sock, []byte{confirmation})
 }
 
 // ReadLent implements rdma.Borrower. It does not map the memory, so nothing that the client does to the
 // file can raise a signal here, or make this process pay for its pages.
 func (e *endpoint) ReadLent(dst []byte, offset uint64) error {
-	e.mu.Lock()
-	lent := e.mu.lent
-	e.mu.Unlock()
-	if lent == nil || offset > math.MaxInt64 {
+	slot := offset >> slotShift
+	offset -= slot << slotShift
+	var lent *os.File
+	if slot <= fileSlots {
+		e.mu.Lock()
+		lent = e.mu.lent[slot]
+		e.mu.Unlock()
+	}
+	if lent == nil {
 		return fmt.Errorf("%w: shm: the client has lent no such memory", rdma.ErrAccess)
 	}
 	if _, err := lent.ReadAt(dst, int64(offset)); err != nil {

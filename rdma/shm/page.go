@@ -22,6 +22,7 @@ import (
 //	        8  u64  process identifier, matching the liveness page
 //	       16  u64  node ID
 //	       24  u64  boot ID
+//	       32  u64  the number of slots for lent files, or zero if the server takes none
 //	       64  u64  state: the number of revoked regions, or stateEnded|reason once closed
 //
 // The mutable words have their own cache line.
@@ -34,6 +35,7 @@ const (
 	offProcess = 8
 	offNode    = 16
 	offBoot    = 24
+	offSlots   = 32
 	offWord    = 64
 
 	// ownerDied is the kernel's FUTEX_OWNER_DIED.

@@ -122,6 +122,10 @@ const (
 	msgDrop                      // server: ID of the region to unmap, total number of revocations
 	msgLend                      // client: only the memfd of the memory that it lends
 	msgLent                      // server: nothing; it can now read that memory
+	// A client sends the following only if the connection page says that the server takes files.
+	msgLendFile   // client: slot, and the memfd that it lends for a while
+	msgFileLent   // server: nothing; it can now read the oldest file that it has not confirmed
+	msgRecallFile // client: slot
 )
 
 // Reason codes sent in msgRefuse.

@@ -40,18 +40,15 @@ func (c *conn) write(ctx context.Context) error {
 	if err := c.req.decodeArgs(&args); err != nil || c.writer == nil {
 		return errMalformed
 	}
-	write := func(b *buffer) error {
-		mem, ok := b.bytes(args.block)
-		if !ok {
-			return errMalformed
-		}
-		_, err := c.writer.Write(mem)
-		return err
+	if args.Handle != 0 {
+		return c.writeSegment(ctx, args.Handle, args.block)
 	}
-	if args.Handle == 0 {
-		return write(&c.buffers[c.req.slot])
+	mem, ok := c.buffers[c.req.slot].bytes(args.block)
+	if !ok {
+		return errMalformed
 	}
-	return c.withSegment(ctx, args.Handle, write)
+	_, err := c.writer.Write(mem)
+	return err
 }
 
 // commit publishes the value being written and returns its version.

@@ -37,11 +37,15 @@ type segment struct {
 	inUse   sync.RWMutex // each request holds it for reading, so that close cannot unmap memory under one
 	mapOnce sync.Mutex   // makes concurrent requests wait for the one that maps the segment
 	buffer  buffer
+	fd      int // open while the buffer is mapped, so that a write can lend it to a node
 }
 
 func (s *segment) close() {
 	s.inUse.Lock()
 	defer s.inUse.Unlock()
+	if s.buffer.mapping != nil {
+		_ = unix.Close(s.fd)
+	}
 	s.buffer.free()
 }
 
@@ -54,8 +58,8 @@ func (c *conn) fill(ctx context.Context) error {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	return c.withSegment(ctx, args.Handle, func(b *buffer) error {
-		dst, ok := b.bytes(args.block)
+	return c.withSegment(ctx, args.Handle, func(s *segment) error {
+		dst, ok := s.buffer.bytes(args.block)
 		if !ok {
 			return errMalformed
 		}
@@ -76,12 +80,12 @@ func (c *conn) fillRanges(ctx context.Context) error {
 	if err != nil || len(ranges) > maxFields || len(starts) != 8*len(ranges) {
 		return errMalformed
 	}
-	return c.withSegment(ctx, args.Handle, func(b *buffer) error {
+	return c.withSegment(ctx, args.Handle, func(s *segment) error {
 		dsts := make([][]byte, len(ranges))
 		for i, rg := range ranges {
 			start := int(binary.NativeEndian.Uint64(starts[8*i:]))
 			var ok bool
-			if dsts[i], ok = b.bytes(block{Start: start, Size: int(rg.Length)}); !ok {
+			if dsts[i], ok = s.buffer.bytes(block{Start: start, Size: int(rg.Length)}); !ok {
 				return errMalformed
 			}
 		}
@@ -92,8 +96,20 @@ func (c *conn) fillRanges(ctx context.Context) error {
 	})
 }
 
-// withSegment calls use with the memory of a segment.
-func (c *conn) withSegment(ctx context.Context, handle uint64, use func(*buffer) error) error {
+// writeSegment appends a block of a segment to the value being written.
+func (c *conn) writeSegment(ctx context.Context, handle uint64, r block) error {
+	return c.withSegment(ctx, handle, func(s *segment) error {
+		data, ok := s.buffer.bytes(r)
+		if !ok {
+			return errMalformed
+		}
+		_, err := c.writer.WriteMapped(core.Mapped{Data: data, FD: s.fd, Offset: r.Start})
+		return err
+	})
+}
+
+// withSegment calls use with a segment that is mapped.
+func (c *conn) withSegment(ctx context.Context, handle uint64, use func(*segment) error) error {
 	c.filling.Lock()
 	defer c.filling.Unlock()
 	if err := ctx.Err(); err != nil {
@@ -108,7 +124,7 @@ func (c *conn) withSegment(ctx context.Context, handle uint64, use func(*buffer)
 	if err := c.mapSegment(ctx, s); err != nil {
 		return err
 	}
-	return use(&s.buffer)
+	return use(s)
 }
 
 // mapSegment gets a segment's descriptor from Python and maps it, unless that has been done.
@@ -125,7 +141,11 @@ func (c *conn) mapSegment(ctx context.Context, s *segment) error {
 	if err != nil {
 		return fmt.Errorf("%w: receive the memory of a tensor: %w", kvd.ErrExhausted, err)
 	}
-	defer func() { _ = unix.Close(fd) }()
+	defer func() {
+		if s.buffer.mapping == nil {
+			_ = unix.Close(fd)
+		}
+	}()
 	mapping, err := rdma.MapMemory("kvd-tensor", fd)
 	if err != nil {
 		return fmt.Errorf("%w: %w", kvd.ErrExhausted, err)
@@ -135,6 +155,7 @@ func (c *conn) mapSegment(ctx context.Context, s *segment) error {
 		return err
 	}
 	s.buffer = buffer{mapping: mapping, mem: mapping.Bytes()}
+	s.fd = fd
 	c.backend.buffers.register(&s.buffer)
 	return nil
 }

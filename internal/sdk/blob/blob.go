@@ -4,8 +4,9 @@
 // caller commits the resulting manifest. Until then the blob is open, and expires unless it is renewed.
 //
 // In a writable cache namespace, chunks are stored in pieces, which are files on two nodes
-// (pieces.go). In other namespaces, each chunk is a key that Raft replicates (replicated.go). The
-// server's package checkpoint traces a write from here to the bucket.
+// (pieces.go). In other namespaces, each chunk is a key that Raft replicates (replicated.go).
+// Bytes in shared memory need no copy (inplace.go). The server's package checkpoint traces a write
+// from here to the bucket.
 package blob
 
 import (
@@ -125,6 +126,7 @@ type Writer struct {
 	own     layout.Manifest // describes the chunks sent so far
 	hash    *xxh3.Hasher    // the running hash of the bytes written so far
 	pending *buffer         // the chunks being filled, or nil
+	block   []byte          // see hashChunks
 
 	reserved int64 // how many bytes of chunks the blob may store
 	refusal  error // the error with which the cluster refused to reserve more room

@@ -1,10 +1,14 @@
 package blob
 
 import (
+	"context"
+	"slices"
+
 	"google.golang.org/grpc/mem"
 
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/session"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // A buffer holds consecutive chunks of a blob.
@@ -12,10 +16,12 @@ type buffer struct {
 	// data has the chunks. Its capacity is a whole number of chunks.
 	data []byte
 
-	// The memory is either on the heap, if pooled is set, or in shared memory, if loan is set.
-	pooled *[]byte
-	shared mem.Buffer // set by share
-	loan   *session.LentBuffer
+	// The memory is on the heap if pooled is set, in shared memory if loan is set, and the
+	// caller's if inPlace is set.
+	pooled  *[]byte
+	shared  mem.Buffer // set by share
+	loan    *session.LentBuffer
+	inPlace *inPlace
 }
 
 func newHeapBuffer(size int) *buffer {
@@ -50,8 +56,39 @@ func (b *buffer) share() mem.Buffer {
 	return b.shared
 }
 
+// checksums returns the layout.ValueSum of each chunk in the size bytes at offset.
+func (b *buffer) checksums(offset, size, chunkSize int) []uint64 {
+	if b.inPlace != nil {
+		return b.inPlace.checksums[offset/chunkSize:][:size/chunkSize]
+	}
+	return checksumsOf(b.data[offset:][:size], chunkSize)
+}
+
+func checksumsOf(data []byte, chunkSize int) (checksums []uint64) {
+	for chunk := range slices.Chunk(data, chunkSize) {
+		checksums = append(checksums, layout.ValueSum(chunk))
+	}
+	return checksums
+}
+
+// lendTo lets a session's node read the buffer if it can, and returns how a request refers to the data.
+// s may be nil.
+func (b *buffer) lendTo(ctx context.Context, s *session.Session) (id []byte, offset uint64, ok bool) {
+	switch {
+	case b.loan != nil && s.CanLend():
+		id, err := b.loan.LendTo(ctx, s)
+		return id, uint64(b.loan.Offset), err == nil
+	case b.inPlace != nil && s.CanLendFiles():
+		id, start, err := b.inPlace.loan.LendTo(ctx, s)
+		return id, start + uint64(b.inPlace.offset), err == nil
+	}
+	return nil, 0, false
+}
+
 func (b *buffer) free() {
 	switch {
+	case b.inPlace != nil:
+		b.inPlace.inUse.Done()
 	case b.loan != nil:
 		b.loan.Free()
 	case b.shared != nil:

@@ -33,6 +33,8 @@ type holders interface {
 	local(ctx context.Context) []uint64
 	// newBuffer returns an empty buffer with a capacity of size bytes.
 	newBuffer(ctx context.Context, size int) *buffer
+	// readsFiles reports whether a node on this host can take chunks from a session.FileLoan.
+	readsFiles(ctx context.Context) bool
 	// write sends a batch of chunks, whose data begins at offset in b, to a piece's first holder.
 	// Its errors are those of conn.FromRPC.
 	write(ctx context.Context, node uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int) (
@@ -69,6 +71,10 @@ func (h *clusterHolders) newBuffer(ctx context.Context, size int) *buffer {
 	return newHeapBuffer(size)
 }
 
+func (h *clusterHolders) readsFiles(ctx context.Context) bool {
+	return slices.ContainsFunc(h.cluster.Members.Local(ctx), func(n *session.Node) bool { return n.Live().CanLendFiles() })
+}
+
 func (h *clusterHolders) write(
 	ctx context.Context, node uint64, batch *kvdv1.ChunkBatch, b *buffer, offset int,
 ) (resp *kvdv1.WriteChunksResponse, err error) {
@@ -96,12 +102,10 @@ func (h *clusterHolders) write(
 func sendBatch(
 	ctx context.Context, s *session.Session, r *conn.Remote, batch *kvdv1.ChunkBatch, b *buffer, offset int,
 ) (*kvdv1.WriteChunksResponse, error) {
-	if b.loan != nil && s.CanLend() {
-		if id, err := b.loan.LendTo(ctx, s); err == nil {
-			req := &kvdv1.WriteLentChunksRequest{Batch: batch, SessionId: id, Offset: uint64(b.loan.Offset + offset)}
-			if resp, err := r.Holder.WriteLent(ctx, req); !resp.GetUnread() {
-				return resp, err
-			}
+	if id, start, ok := b.lendTo(ctx, s); ok {
+		req := &kvdv1.WriteLentChunksRequest{Batch: batch, SessionId: id, Offset: start + uint64(offset)}
+		if resp, err := r.Holder.WriteLent(ctx, req); !resp.GetUnread() {
+			return resp, err
 		}
 	}
 	req := &kvdv1.WriteChunksRequest{Batch: batch, Data: b.data[offset:][:batch.GetSize()]}

@@ -141,11 +141,16 @@ func newPieceSink(w *Writer) *pieceSink {
 }
 
 func (s *pieceSink) newBuffer(first int64) *buffer {
-	return s.client.holders.newBuffer(s.ctx, int(layout.RunChunks-first%layout.RunChunks)*s.chunkSize)
+	return s.client.holders.newBuffer(s.ctx, batchSize(first, s.chunkSize))
+}
+
+// batchSize returns the size in bytes of a full batch that begins at the chunk with index first.
+func batchSize(first int64, chunkSize int) int {
+	return int(layout.RunChunks-first%layout.RunChunks) * chunkSize
 }
 
 func (s *pieceSink) store(first int64, buf *buffer, last bool, release func(error)) {
-	if buf.loan == nil {
+	if buf.pooled != nil {
 		buf.share()
 	}
 	b := &batch{buf: buf, first: first, last: last, release: release}
@@ -270,7 +275,7 @@ func (s *pieceSink) send(b *batch) error {
 // flightSize returns the most bytes of a batch that one request to the first holder of p carries. A batch that
 // crosses the network is divided, so that it can take several connections.
 func (s *pieceSink) flightSize(p *openPiece, b *batch) int {
-	if p.local && b.buf.loan != nil {
+	if p.local && b.buf.pooled == nil {
 		return len(b.buf.data)
 	}
 	return max(layout.ChunkSize/s.chunkSize, 1) * s.chunkSize
@@ -398,9 +403,7 @@ func (s *pieceSink) startFlight(p *openPiece, b *batch, first int64, offset, siz
 	s.tasks.Go(func() {
 		defer close(f.done)
 		defer cancel()
-		for chunk := range slices.Chunk(b.buf.data[offset:][:size], s.chunkSize) {
-			f.chunks.Checksums = append(f.chunks.Checksums, layout.ValueSum(chunk))
-		}
+		f.chunks.Checksums = b.buf.checksums(offset, size, s.chunkSize)
 		var resp *kvdv1.WriteChunksResponse
 		resp, f.err = s.client.holders.write(ctx, holder.GetNodeId(), f.chunks, b.buf, offset)
 		f.shuttingDown = resp.GetShuttingDown()
@@ -445,6 +448,8 @@ func (s *pieceSink) handleFailure(failed *flight) error {
 	switch {
 	case s.ctx.Err() != nil:
 		return nil
+	case failed.batch.buf.hasChanged(s.chunkSize):
+		return errMemoryChanged
 	case s.client.holders.permanent(failed.err):
 		return fmt.Errorf("write blob: %w", failed.err)
 	case time.Since(s.failingSince) > s.retryTimeout:

@@ -149,6 +149,9 @@ func (c *pieceCluster) write(
 	if luck < c.failureRate/2 {
 		return &kvdv1.WriteChunksResponse{FailedNode: 2, Failure: "its disk is full"}, nil
 	}
+	if !slices.Equal(batch.GetChecksums(), checksumsOf(b.data[offset:][:batch.GetSize()], testChunkSize)) {
+		return nil, kvd.ErrCorrupt
+	}
 	for _, p := range c.pieces {
 		if p.GetAttempt() != batch.GetCopyId() {
 			continue
@@ -185,7 +188,8 @@ func (*pieceCluster) local(context.Context) []uint64 { return nil }
 func (c *pieceCluster) newBuffer(_ context.Context, size int) *buffer {
 	return newLentBuffer(&c.loan, size)
 }
-func (*pieceCluster) permanent(error) bool { return false }
+func (*pieceCluster) permanent(error) bool            { return false }
+func (*pieceCluster) readsFiles(context.Context) bool { return true }
 
 // contents returns the bytes of the sealed pieces, which must be adjacent, and the number of other pieces.
 func (c *pieceCluster) contents() (data []byte, unsealed int) {
@@ -240,9 +244,15 @@ func TestPiecesCoverTheValue(t *testing.T) {
 				for i := range data {
 					data[i] = byte('a' + rng.IntN(26))
 				}
-				_, err := w.Write(data)
+				write := w.Write
+				if rng.IntN(2) == 0 {
+					write = func(data []byte) (int, error) { return w.WriteMapped(Mapped{Data: data}) }
+				}
+				n, err := write(data)
 				require.NoError(c.t, err)
+				require.Equal(c.t, len(data), n)
 				value = append(value, data...)
+				clear(data) // No retry may read it again.
 				switch rng.IntN(10) {
 				case 0:
 					m, err := w.Rewind()

@@ -60,6 +60,9 @@ func writeMany(
 // Writer streams a value of up to 5 TiB in bounded memory.
 type Writer = object.Writer
 
+// Mapped is the argument of Writer.WriteMapped.
+type Mapped = object.Mapped
+
 // ErrOvertaken is the [kvd.ErrOriginConflict] of a Writer without a cluster, if another writer has changed the key
 // during the upload. The Writer's condition, if it has one, still holds, so writing the value again can succeed.
 var ErrOvertaken = origin.ErrOvertaken

@@ -58,13 +58,18 @@ func checkValueSize(size int64) error {
 
 // Write implements [io.Writer].
 func (w *Writer) Write(p []byte) (n int, err error) {
+	return w.write(len(p), func() (int, error) { return w.draft.Write(p) })
+}
+
+// write calls add, which adds size bytes to the draft, unless the Writer cannot take them.
+func (w *Writer) write(size int, add func() (int, error)) (n int, err error) {
 	if w.err != nil {
 		return 0, w.err
 	}
-	if err := checkValueSize(w.draft.size() + int64(len(p))); err != nil {
+	if err := checkValueSize(w.draft.size() + int64(size)); err != nil {
 		return 0, w.abortOn(fmt.Errorf("put: %w", err))
 	}
-	n, err = w.draft.Write(p)
+	n, err = add()
 	if w.onWrite != nil {
 		w.onWrite(n)
 	}
