@@ -232,11 +232,14 @@ func (c *Components) Start() {
 }
 
 // Tick performs the periodic tasks that never wait for another node. Call it every second.
-func (c *Components) Tick() { c.Holder.Prefault(c.cfg.Cluster.Namespaces.List()) }
+func (c *Components) Tick() {
+	c.Holder.Prefault(c.cfg.Cluster.Namespaces.List())
+	c.cfg.Store.ShortOfRoom.Store(c.Manager.IsShortOfRoom())
+}
 
 // sweepCopies periodically deletes this node's copies that the cluster no longer needs.
 func (c *Components) sweepCopies(ctx context.Context) {
-	clock.Every(ctx, c.cfg.Clock, c.cfg.Store.SweepInterval(), func() {
+	c.cfg.Store.RunSweeps(ctx, c.Holder.IsCrowded, func(ctx context.Context) {
 		if err := c.Holder.Sweep(ctx); err != nil && ctx.Err() == nil {
 			c.cfg.Logger.Info("failed to delete unused copies of written data; will retry", "err", err)
 		}

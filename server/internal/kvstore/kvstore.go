@@ -19,6 +19,7 @@ package kvstore
 import (
 	"errors"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -82,6 +83,9 @@ type Store struct {
 	metrics *metrics
 	// Alarm counts the corruption that the node finds.
 	Alarm *integrity.Alarm
+	// ShortOfRoom is set by the component that stores pieces, while the replaced values in the shards that
+	// this node leads may soon make writers wait.
+	ShortOfRoom atomic.Bool
 
 	// OpenStorage sets these fields.
 	Engine *engine.Engine
@@ -271,11 +275,12 @@ func (s *Store) openShards() {
 		Clock:      s.cfg.Clock,
 	})
 	shards := sweeper.RaftCluster{
-		Replicas: s.Replicas,
-		KV:       s.Shards,
-		Router:   c.Router,
-		Life:     s.cfg.Life,
-		Clock:    c.Members.Clock(),
+		Replicas:    s.Replicas,
+		KV:          s.Shards,
+		Router:      c.Router,
+		Life:        s.cfg.Life,
+		Clock:       c.Members.Clock(),
+		ShortOfRoom: s.ShortOfRoom.Load,
 	}
 	s.Sweeper = sweeper.New(shards, c.Members.Clock(), s.cfg.ChunkGrace)
 }

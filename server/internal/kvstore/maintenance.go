@@ -14,6 +14,8 @@ import (
 const (
 	collectInterval  = time.Second
 	maxSweepInterval = 5 * time.Second
+	// urgentSweeps is the number of sweeps in each interval while room is short.
+	urgentSweeps = 5
 
 	// The Raft log can be truncated only below what the engine has flushed, and an engine with few
 	// writes rarely flushes by itself. A log of flushLogBytes therefore forces a flush, at most
@@ -26,7 +28,7 @@ const (
 // has its own goroutine, because it may wait for a quorum or take seconds.
 func (s *Store) Start() {
 	s.every(kv.ExpiryInterval, s.expire)
-	s.every(s.SweepInterval(), s.sweep)
+	s.cfg.Life.Go(func(ctx context.Context) { s.RunSweeps(ctx, s.ShortOfRoom.Load, s.sweep) })
 	s.every(collectInterval, func(ctx context.Context) {
 		if err := s.Collect(ctx); err != nil && ctx.Err() == nil {
 			s.cfg.Logger.Warn("failed to reclaim disk space; will retry", "err", err)
@@ -44,8 +46,17 @@ func (s *Store) every(interval time.Duration, task func(context.Context)) {
 	})
 }
 
-// SweepInterval returns how often the node looks for chunks of large values that can be deleted.
-func (s *Store) SweepInterval() time.Duration { return min(s.cfg.ChunkGrace/4, maxSweepInterval) }
+// RunSweeps periodically calls sweep, which looks for parts of large values that can be deleted, until ctx is
+// done. It does so more often while isUrgent returns true.
+func (s *Store) RunSweeps(ctx context.Context, isUrgent func() bool, sweep func(context.Context)) {
+	ticks := 0
+	clock.Every(ctx, s.cfg.Clock, min(s.cfg.ChunkGrace/4, maxSweepInterval)/urgentSweeps, func() {
+		ticks++
+		if ticks%urgentSweeps == 0 || isUrgent() {
+			sweep(ctx)
+		}
+	})
+}
 
 // Tick performs the periodic tasks that never wait for another node. Call it every second, from one
 // goroutine.

@@ -15,6 +15,8 @@ import (
 const (
 	// reportPage limits the number of copies that Sweep lists in one report to a shard's leader.
 	reportPage = 1024
+	// crowdedFor is how long after its last chunk a writer may still be waiting for room.
+	crowdedFor = time.Minute
 
 	// minScrubRate is the rate of the background reads that verify checksums, in bytes per second. A
 	// node with more than 5 TiB reads faster, so that a pass still takes about scrubInterval.
@@ -38,6 +40,17 @@ func (s *Service) Sweep(ctx context.Context) (err error) {
 		}
 	}
 	return err
+}
+
+// IsCrowded reports whether writers are filling drives on which the copies already take more room than is left.
+// Sweeps should then be frequent, so that writers soon get the room of deleted values.
+func (s *Service) IsCrowded() bool {
+	var used, available int64
+	for _, d := range s.cfg.Store.Drives() {
+		used += d.Bytes
+		available += d.Available
+	}
+	return used > available && s.writes.within(crowdedFor)
 }
 
 func (s *Service) report(ctx context.Context, shard uint32, ids []piece.ID) error {

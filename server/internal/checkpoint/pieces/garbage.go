@@ -13,6 +13,23 @@ func (m *Manager) checkGarbage(l *leader, ns *kvdv1.NamespaceInfo) error {
 	return quota.CheckGarbage(ns, usage.ReplacedBytes+usage.RetainedBytes(), m.room.Load())
 }
 
+// shortRoomFactor is how many times the size of the replaced values must fit in the room that is left. It
+// leaves writers a margin for the seconds that it takes to free those values.
+const shortRoomFactor = 4
+
+// IsShortOfRoom reports whether the replaced values in the shards that this node leads may soon make writers
+// wait, either at the limit of checkGarbage or because the drives are full.
+func (m *Manager) IsShortOfRoom() bool {
+	var garbage int64
+	for _, l := range m.directory.leaders() {
+		for _, ns := range l.replica.NamespacesWithPieces() {
+			usage := l.replica.Usage(ns)
+			garbage += usage.ReplacedBytes + usage.RetainedBytes()
+		}
+	}
+	return garbage > m.room.Load()/shortRoomFactor
+}
+
 // measureRoom returns how many more bytes the members can store in pieces, counting each once. answers
 // has the result of a poll by node ID, with nil for a failure. A node that was not polled has no copy of
 // this leader's pieces, and counts as empty.

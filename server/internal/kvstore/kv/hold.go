@@ -68,6 +68,9 @@ func (s *Service) HoldValue(
 	if !fsm.Readable(rec, ns.GetId(), req.GetKey()) {
 		return &kvdv1.BlobResponse{Outcome: kvdv1.WriteOutcome_WRITE_OUTCOME_BLOB_CLOSED}, nil
 	}
+	if id := layout.ValueID(req.GetId()); id.InPieces() {
+		s.noteReader(id)
+	}
 	now := s.deadlineMs(0)
 	ttl := s.blobTTL.Milliseconds()
 	remaining := ttl

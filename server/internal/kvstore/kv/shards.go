@@ -56,6 +56,7 @@ type Shards struct {
 	disk     Disk
 	life     *lifecycle.State
 	clock    clock.Clock
+	readers  readerTable
 }
 
 // NewShards returns a Shards for the replicas in cfg.Replicas.

@@ -26,9 +26,9 @@ import (
 // of a writer that has crashed, so concurrent writers would otherwise wait for each other.
 //
 // Counting garbage against the storage quota would stall writers beside empty disks, and miss the
-// namespaces without a quota. A shorter grace period under pressure would fail readers, which renew
-// their holds only after half of it. The writers of a namespace share its limit, so reconsider the
-// rule if such jobs hold each other up.
+// namespaces without a quota. Values in pieces that nobody reads make way before the limit is reached
+// (sweeper/unread.go). The writers of a namespace share its limit, so reconsider the rule if such jobs
+// hold each other up.
 
 const (
 	// minGarbageLimit is the garbage that is not worth waiting for. On disks that other data has filled,

@@ -11,18 +11,26 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/shared/proposal"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 const requestTimeout = 2 * time.Second
 
 // RaftCluster implements Cluster with a node's replicas and its connections to other nodes.
 type RaftCluster struct {
-	Replicas kv.Replicas
-	KV       *kv.Shards
-	Router   *router.Router
-	Life     *lifecycle.State
-	Clock    clock.Clock
+	Replicas    kv.Replicas
+	KV          *kv.Shards
+	Router      *router.Router
+	Life        *lifecycle.State
+	Clock       clock.Clock
+	ShortOfRoom func() bool
 }
+
+// HasReader implements Cluster.
+func (c RaftCluster) HasReader(id layout.ValueID) bool { return c.KV.HasReader(id) }
+
+// IsShortOfRoom implements Cluster.
+func (c RaftCluster) IsShortOfRoom() bool { return c.ShortOfRoom() }
 
 // Leading implements Cluster.
 func (c RaftCluster) Leading() map[uint32]Shard {

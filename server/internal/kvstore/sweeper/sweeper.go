@@ -21,13 +21,14 @@
 //
 //  1. sweepRecords starts the grace period of replaced values, and retires the blobs whose
 //     deadlines have passed. A new leader skips this step for half a grace period, because clients
-//     could not renew their deadlines while the shard had no leader.
+//     could not renew their deadlines while the shard had no leader. A value in pieces that nobody
+//     reads may be retired sooner (unread.go).
 //  2. sweepReferences asks the referrers' shards about their records, and drops the references that
 //     have ended. The state machine deletes a retired record along with its last reference.
 //  3. sweepChunks asks the blobs' shards about their records, and deletes the chunks that have
 //     none.
 //
-// The sweeper stores nothing, so a new leader simply starts from the first page. If a shard does
+// The sweeper persists nothing, so a new leader simply starts from the first page. If a shard does
 // not answer, its blobs count as in use.
 //
 // # Example
@@ -60,6 +61,7 @@ const pageSize = 256
 // Shard is the part of fsm.Shard that the Sweeper reads.
 type Shard interface {
 	ServedTerm() uint64
+	Blob(id []byte) (*kvdv1.BlobRecord, error)
 	DueBlobs(now int64, start []byte, limit int) (ids [][]byte, next []byte, err error)
 	References(start []byte, limit int) (refs []*kvdv1.Reference, next []byte, err error)
 	ChunkBlobs(start []byte, limit int) (ids [][]byte, next []byte, err error)
@@ -73,6 +75,10 @@ type Cluster interface {
 	// FindReleased returns those of the given blobs whose values can no longer be read or
 	// committed, according to a linearizable read.
 	FindReleased(ctx context.Context, blobs *kvdv1.BlobSet) (*kvdv1.ReleasedBlobs, error)
+	// HasReader reports whether a client has lately said that it is reading a value in pieces.
+	HasReader(id layout.ValueID) bool
+	// IsShortOfRoom reports whether the replaced values in pieces may soon make writers wait.
+	IsShortOfRoom() bool
 }
 
 // Sweeper deletes unused chunks from the shards that a node leads. It is not safe for concurrent
@@ -83,6 +89,8 @@ type Sweeper struct {
 	grace   time.Duration
 
 	terms map[uint32]term
+	// unreadSince says when the Sweeper first found each replaced value that has no reader.
+	unreadSince map[layout.ValueID]time.Time
 	// These fields hold, by shard, the key at which the next page of each scan starts.
 	nextRecord, nextReference, nextChunk map[uint32][]byte
 }
@@ -93,14 +101,15 @@ type term struct {
 	since  time.Time
 }
 
-// New returns a Sweeper that keeps the chunks of an overwritten or deleted value for at least the
-// given grace period.
+// New returns a Sweeper that keeps the chunks of an overwritten or deleted value for the given grace
+// period, unless the value has no reader and its room is needed.
 func New(cluster Cluster, c clock.Clock, grace time.Duration) *Sweeper {
 	return &Sweeper{
 		cluster:       cluster,
 		clock:         c,
 		grace:         grace,
 		terms:         map[uint32]term{},
+		unreadSince:   map[layout.ValueID]time.Time{},
 		nextRecord:    map[uint32][]byte{},
 		nextReference: map[uint32][]byte{},
 		nextChunk:     map[uint32][]byte{},
@@ -111,6 +120,7 @@ func New(cluster Cluster, c clock.Clock, grace time.Duration) *Sweeper {
 // continues for as long as it finds garbage and more pages remain. A failure in one shard does not
 // stop the others.
 func (s *Sweeper) Sweep(ctx context.Context) error {
+	s.forgetUnread()
 	for {
 		shards := s.cluster.Leading()
 		moreRecords, recordErr := s.sweepRecords(ctx, shards)
@@ -142,17 +152,30 @@ func (s *Sweeper) sweepRecords(ctx context.Context, shards map[uint32]Shard) (mo
 		}
 		due, next, err := shards[n].DueBlobs(s.clock.Now().UnixMilli(), s.nextRecord[n], pageSize)
 		if err == nil && len(due) > 0 {
-			// An overwritten or deleted value stays readable for GraceMs after the timestamp of
-			// this log entry, which comes from this node's clock. That clock may lag behind those
-			// of other nodes. Add the possible lag, so that the value is not deleted too soon.
-			uncertainty := clock.Latest(s.clock).Sub(s.clock.Now())
-			err = s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Due: due, GraceMs: (s.grace + max(uncertainty, 0)).Milliseconds()})
+			err = s.advance(ctx, n, shards[n], due)
 			more = more || next != nil
 		}
 		s.nextRecord[n] = next
 		first = cmp.Or(first, err)
 	}
 	return more, first
+}
+
+// advance moves the due blobs of shard n toward their deletion.
+func (s *Sweeper) advance(ctx context.Context, n uint32, shard Shard, ids [][]byte) error {
+	due, unread, err := s.separateUnread(shard, ids)
+	if err == nil && len(unread) > 0 {
+		// Each blob is listed twice: to start a grace period of zero, and to end it.
+		err = s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Due: slices.Concat(unread, unread)})
+	}
+	if err != nil || len(due) == 0 {
+		return err
+	}
+	// An overwritten or deleted value stays readable for GraceMs after the timestamp of this log
+	// entry, which comes from this node's clock. That clock may lag behind those of other nodes.
+	// Add the possible lag, so that the value is not deleted too soon.
+	uncertainty := clock.Latest(s.clock).Sub(s.clock.Now())
+	return s.cluster.Propose(ctx, n, &kvdv1.SweepOp{Due: due, GraceMs: (s.grace + max(uncertainty, 0)).Milliseconds()})
 }
 
 func (s *Sweeper) sweepReferences(ctx context.Context, shards map[uint32]Shard) (more bool, first error) {

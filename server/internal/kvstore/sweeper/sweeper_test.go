@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -35,11 +36,22 @@ type fakeCluster struct {
 	term    uint64
 	due     [][]byte
 	expired int
+	graceMs int64 // of the last step of a due blob
+
+	hasReader, isShortOfRoom bool
 }
 
 func (c *fakeCluster) Leading() map[uint32]Shard { return map[uint32]Shard{9: c} }
 
 func (c *fakeCluster) ServedTerm() uint64 { return c.term }
+
+func (*fakeCluster) Blob([]byte) (*kvdv1.BlobRecord, error) {
+	return &kvdv1.BlobRecord{State: kvdv1.BlobRecord_STATE_REPLACED}, nil
+}
+
+func (c *fakeCluster) HasReader(layout.ValueID) bool { return c.hasReader }
+
+func (c *fakeCluster) IsShortOfRoom() bool { return c.isShortOfRoom }
 
 func (c *fakeCluster) DueBlobs(int64, []byte, int) ([][]byte, []byte, error) {
 	return c.due, nil, nil
@@ -71,6 +83,7 @@ func (c *fakeCluster) Propose(_ context.Context, _ uint32, op *kvdv1.SweepOp) er
 		c.ended = append(c.ended, ref.GetReferrer()[3])
 	}
 	c.expired += len(op.GetDue())
+	c.graceMs = op.GetGraceMs()
 	return nil
 }
 
@@ -104,7 +117,7 @@ func TestSweepReferences(t *testing.T) {
 // Clients cannot renew anything while a shard has no leader, so a new leader gives them time.
 func TestNewLeaderDelaysDeadlines(t *testing.T) {
 	testutil.Bubble(t, func(t *testing.T) {
-		c := &fakeCluster{pages: [][]byte{{}}, due: [][]byte{{1}}}
+		c := &fakeCluster{pages: [][]byte{{}}, due: [][]byte{{15: 1}}}
 		s := New(c, clock.System, time.Minute)
 		for term := range 2 {
 			c.term++
@@ -117,4 +130,32 @@ func TestNewLeaderDelaysDeadlines(t *testing.T) {
 			require.Equal(t, term+1, c.expired)
 		}
 	})
+}
+
+func TestValueInPiecesLosesItsGraceOnlyIfUnreadAndShortOfRoom(t *testing.T) {
+	for name, tc := range map[string]struct {
+		hasReader, isShortOfRoom bool
+		wantKept                 time.Duration
+	}{
+		"unread":              {wantKept: time.Minute},
+		"unread without room": {isShortOfRoom: true, wantKept: 3 * time.Second},
+		"read without room":   {hasReader: true, isShortOfRoom: true, wantKept: time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testutil.Bubble(t, func(t *testing.T) {
+				c := &fakeCluster{pages: [][]byte{{}}, term: 1, hasReader: tc.hasReader, isShortOfRoom: tc.isShortOfRoom}
+				s := New(c, clock.System, time.Minute)
+				require.NoError(t, s.Sweep(t.Context()))
+				time.Sleep(time.Minute) // The leader is no longer new.
+
+				id := layout.ValueID{}.WithPieces()
+				c.due = [][]byte{id[:]}
+				replaced := time.Now()
+				for require.NoError(t, s.Sweep(t.Context())); c.expired == 0; require.NoError(t, s.Sweep(t.Context())) {
+					time.Sleep(time.Second)
+				}
+				require.Equal(t, tc.wantKept, time.Since(replaced)+time.Duration(c.graceMs)*time.Millisecond)
+			})
+		})
+	}
 }
