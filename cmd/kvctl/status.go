@@ -39,10 +39,11 @@ answer. It cannot see an outage in which all servers answer, such as one that is
 caused by full disks. The status page shows that to any token.
 
 The command also warns of writes that lack copies or are not reaching their
-origin. For each URL that is being written, it shows how far the bucket is
-behind, and why. The two nodes that hold the copies of a large write are called
-partners. If a namespace is writable, the command shows how many pairs of
-partners share a zone.
+origin. For each URL that is being written, it shows when its job last saved a
+file other than a log, when the bucket last had all its writes, and what the
+bucket lacks, and why. A restarted server may not know of earlier saves. The two
+nodes that hold the copies of a large write are called partners. If a namespace
+is writable, the command shows how many pairs of partners share a zone.
 
 The exit code is 5 if no node responds. It is 6 if the endpoints belong to
 different clusters or do not match --cluster-id.`,
@@ -146,6 +147,7 @@ func printStatus(out *terminal.Writer, st clusterStatus) {
 	}
 	printMixedVersions(out, st.nodes)
 	printPairs(out, health.Pairs(st.report))
+	printSaves(out, health.Saves(health.Backlogs(st.report)...))
 	printUploads(out, health.Uploads(health.Backlogs(st.report)...))
 }
 
@@ -255,7 +257,8 @@ func printStatusJSON(out io.Writer, st clusterStatus) error {
 		}
 		rows = append(rows, r)
 	}
-	return printJSON(out, map[string]any{"findings": st.findings, "clients": st.clients, "nodes": rows})
+	saves := append([]health.Save{}, health.Saves(health.Backlogs(st.report)...)...) // never null
+	return printJSON(out, map[string]any{"findings": st.findings, "clients": st.clients, "saves": saves, "nodes": rows})
 }
 
 func printNodes(out *terminal.Writer, nodes []admin.NodeStatus) {

@@ -107,6 +107,7 @@ type namespaceView struct {
 	Clients      int                `json:"clients"`
 	Fallbacks    int                `json:"fallbacks"` // clients using a fallback transport
 	Uploads      []health.Upload    `json:"uploads,omitempty"`
+	Saves        []health.Save      `json:"saves,omitempty"`
 
 	originBlocked float64 // age of the oldest unanswered origin request, in seconds
 	evictedMisses float64 // the misses of keys that were evicted
@@ -329,6 +330,7 @@ func NewView(s *Snapshot, operator bool, namespaces []*kvdv1.NamespaceInfo) *Vie
 		ns := newNamespaceView(info, s.activity)
 		ns.backlog = backlogs[ns.Name]
 		ns.Uploads = health.Uploads(ns.backlog)
+		ns.Saves = health.Saves(ns.backlog)
 		v.Namespaces = append(v.Namespaces, ns)
 		clients := newClientViews(info.GetName(), s.activity)
 		ns.Clients = max(ns.Clients, len(clients)) // There may be no node that all of them need.

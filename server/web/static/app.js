@@ -2,9 +2,10 @@
 // page only as text nodes, never as markup.
 
 import { stackedChart } from "./chart.js";
-import { bytes, clock, count, percent, rate, sum } from "./format.js";
+import { ago, bytes, clock, count, percent, rate, sum } from "./format.js";
 
 const REFRESH_MS = 2000;
+const MAX_SAVES = 20;
 const TIMEOUT_MS = 20000;
 const METER_COLOR = "#7c8aa0";
 const READ_FLOWS = [
@@ -82,6 +83,11 @@ const NAMESPACE_COLUMNS = [
   ["Warm-up", "", (ns) => ns.warmTotal && usage(ns.warmDone, ns.warmTotal)],
 ];
 const UPLOAD_LEVELS = { uploading: "healthy", blocked: "degraded" };
+const SAVE_COLUMNS = [
+  ["URL", "wrap", (s) => element("strong", "", s.url)],
+  ["Last save", "number", (s) => ago(s.age_ms)],
+  ["All in bucket", "number", (s) => ({ complete: "now", behind: ago(s.behind_ms) })[s.bucket] ?? s.bucket],
+];
 const UPLOAD_COLUMNS = [
   ["URL", "wrap", (u) => element("strong", "", u.url)],
   ["Changes", "number", (u) => count(u.changes)],
@@ -197,6 +203,8 @@ function render({ unixMs, intervalMs, health, findings, namespaces = [], nodes =
   for (const update of charts) update(selected, unixMs, intervalMs || REFRESH_MS);
 
   renderTable($("#ranks"), RANK_COLUMNS, ranks.filter((r) => selected.some((ns) => ns.name === r.namespace)));
+  const saves = selected.flatMap((ns) => ns.saves ?? []).sort((a, b) => a.age_ms - b.age_ms);
+  renderTable($("#saves"), SAVE_COLUMNS, saves.slice(0, MAX_SAVES));
   renderTable($("#uploads"), UPLOAD_COLUMNS, selected.flatMap((ns) => ns.uploads ?? []));
   renderTable($("#namespaces"), NAMESPACE_COLUMNS, namespaces);
   renderTable($("#nodes"), NODE_COLUMNS, nodes);

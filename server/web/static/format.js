@@ -11,3 +11,9 @@ export const count = (n) => Math.round(n).toLocaleString("en-US");
 export const percent = (part, total) => (total ? `${Math.round((100 * part) / total)}%` : "–");
 export const sum = (items, value) => items.reduce((total, item) => total + (value(item) ?? 0), 0);
 export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString("en-GB");
+
+export function ago(ms) {
+  const seconds = ms / 1000;
+  if (seconds < 120) return `${count(seconds)} s ago`;
+  return seconds < 7200 ? `${count(seconds / 60)} min ago` : `${count(seconds / 3600)} h ago`;
+}

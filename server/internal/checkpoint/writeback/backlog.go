@@ -369,6 +369,7 @@ func (s *Service) LedBacklog(ns *kvdv1.NamespaceInfo) *kvdv1.Backlog {
 		directories := slices.SortedFunc(maps.Values(s.directoryBacklogs(ns, r, b)), compareUrgency)
 		b.Directories = directories[:min(len(directories), listedDirectories)]
 	}
+	b.Saves = describeSaves(r.Queue(ns.GetId()), ns.GetOrigin(), s.cfg.Clock.Now())
 	return b
 }
 

@@ -65,6 +65,7 @@ type Shard struct {
 	retired    atomic.Bool
 	usage      usageTable
 	queueIndex queueIndex
+	saves      saveTable
 	losses     lossCache
 	obsolete   obsoleteValues
 
@@ -220,6 +221,7 @@ func (s *Shard) Load(meta engine.Meta) (err error) {
 	}
 	s.usage.set(&usage)
 	s.queueIndex.set(&queued)
+	s.saves.reset()
 	for id, l := range loads {
 		l.Commit()
 		delete(loads, id)

@@ -144,6 +144,7 @@ func (s *Shard) enqueue(b *engine.Batch, op queuedWrite, c *kvdv1.Change, data [
 	c.Directory = op.GetDirectory()
 	c.Generation = op.GetGeneration()
 	c.Condition = conditionOf(op.GetPrecondition(), c)
+	s.noteWrite(namespace, c)
 	// Queued writes with a Raft log index up to c.After must reach the origin before this write
 	// does. Only writes that were committed when this one reached the leader need to precede it,
 	// because the rest were concurrent with it. c.After is therefore the commit index that the
