@@ -200,9 +200,9 @@ func (c *Client) RegisterMemory(mem []byte) (deregister func() error, err error)
 //
 // Once an origin's object has been replaced or deleted in the origin, only its cached parts remain
 // available. In contrast, the cluster keeps a value that it stores itself until the Reader is
-// closed, even if the key is overwritten or deleted. There are two exceptions: the cluster may drop
-// the value if the Client cannot reach the key's shard for half a minute, or if a read-only token
-// has too many replaced values open.
+// closed, even if the key is overwritten or deleted. However, the cluster may drop
+// the value if the Client cannot reach the key's shard for half a minute, or for a few seconds while
+// the nodes' drives are nearly full, or if a read-only token has too many replaced values open.
 //
 // A read transfers only the 32 KiB blocks that it overlaps. When several reads add up to a long
 // range, even with seeks between them, the Reader also reads ahead, and the longer the range, the

@@ -21,6 +21,7 @@ type buffer struct {
 	mem        []byte       // the requested part of mapping
 	deregister func() error // undoes the RDMA registration; nil if there is none
 	pool       *bufferPool  // takes the buffer back; nil if it cannot be reused
+	fd         int          // of a segment, which a write lends to a node; other buffers keep none
 }
 
 // A block is the range of a buffer that a request reads a file into, or writes to a file.

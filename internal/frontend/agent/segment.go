@@ -37,14 +37,13 @@ type segment struct {
 	inUse   sync.RWMutex // each request holds it for reading, so that close cannot unmap memory under one
 	mapOnce sync.Mutex   // makes concurrent requests wait for the one that maps the segment
 	buffer  buffer
-	fd      int // open while the buffer is mapped, so that a write can lend it to a node
 }
 
 func (s *segment) close() {
 	s.inUse.Lock()
 	defer s.inUse.Unlock()
 	if s.buffer.mapping != nil {
-		_ = unix.Close(s.fd)
+		_ = unix.Close(s.buffer.fd)
 	}
 	s.buffer.free()
 }
@@ -58,8 +57,8 @@ func (c *conn) fill(ctx context.Context) error {
 	if err := c.req.decodeArgs(&args); err != nil {
 		return err
 	}
-	return c.withSegment(ctx, args.Handle, func(s *segment) error {
-		dst, ok := s.buffer.bytes(args.block)
+	return c.withSegment(ctx, args.Handle, func(b *buffer) error {
+		dst, ok := b.bytes(args.block)
 		if !ok {
 			return errMalformed
 		}
@@ -80,12 +79,12 @@ func (c *conn) fillRanges(ctx context.Context) error {
 	if err != nil || len(ranges) > maxFields || len(starts) != 8*len(ranges) {
 		return errMalformed
 	}
-	return c.withSegment(ctx, args.Handle, func(s *segment) error {
+	return c.withSegment(ctx, args.Handle, func(b *buffer) error {
 		dsts := make([][]byte, len(ranges))
 		for i, rg := range ranges {
 			start := int(binary.NativeEndian.Uint64(starts[8*i:]))
 			var ok bool
-			if dsts[i], ok = s.buffer.bytes(block{Start: start, Size: int(rg.Length)}); !ok {
+			if dsts[i], ok = b.bytes(block{Start: start, Size: int(rg.Length)}); !ok {
 				return errMalformed
 			}
 		}
@@ -98,18 +97,18 @@ func (c *conn) fillRanges(ctx context.Context) error {
 
 // writeSegment appends a block of a segment to the value being written.
 func (c *conn) writeSegment(ctx context.Context, handle uint64, r block) error {
-	return c.withSegment(ctx, handle, func(s *segment) error {
-		data, ok := s.buffer.bytes(r)
+	return c.withSegment(ctx, handle, func(b *buffer) error {
+		data, ok := b.bytes(r)
 		if !ok {
 			return errMalformed
 		}
-		_, err := c.writer.WriteMapped(core.Mapped{Data: data, FD: s.fd, Offset: r.Start})
+		_, err := c.writer.WriteMapped(core.Mapped{Data: data, FD: b.fd, Offset: r.Start})
 		return err
 	})
 }
 
-// withSegment calls use with a segment that is mapped.
-func (c *conn) withSegment(ctx context.Context, handle uint64, use func(*segment) error) error {
+// withSegment calls use with the memory of a segment.
+func (c *conn) withSegment(ctx context.Context, handle uint64, use func(*buffer) error) error {
 	c.filling.Lock()
 	defer c.filling.Unlock()
 	if err := ctx.Err(); err != nil {
@@ -124,7 +123,7 @@ func (c *conn) withSegment(ctx context.Context, handle uint64, use func(*segment
 	if err := c.mapSegment(ctx, s); err != nil {
 		return err
 	}
-	return use(s)
+	return use(&s.buffer)
 }
 
 // mapSegment gets a segment's descriptor from Python and maps it, unless that has been done.
@@ -154,8 +153,7 @@ func (c *conn) mapSegment(ctx context.Context, s *segment) error {
 		_ = mapping.Free()
 		return err
 	}
-	s.buffer = buffer{mapping: mapping, mem: mapping.Bytes()}
-	s.fd = fd
+	s.buffer = buffer{mapping: mapping, mem: mapping.Bytes(), fd: fd}
 	c.backend.buffers.register(&s.buffer)
 	return nil
 }

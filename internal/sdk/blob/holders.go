@@ -72,7 +72,8 @@ func (h *clusterHolders) newBuffer(ctx context.Context, size int) *buffer {
 }
 
 func (h *clusterHolders) readsFiles(ctx context.Context) bool {
-	return slices.ContainsFunc(h.cluster.Members.Local(ctx), func(n *session.Node) bool { return n.Live().CanLendFiles() })
+	canBorrow := func(n *session.Node) bool { return n.Live().CanLendFiles() }
+	return slices.ContainsFunc(h.cluster.Members.Local(ctx), canBorrow)
 }
 
 func (h *clusterHolders) write(

@@ -1,6 +1,7 @@
 package checkpoint_test
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -17,6 +18,7 @@ func TestReportSaysWhenEachJobLastSaved(t *testing.T) {
 			report, err := w.Admin.Report(w.Ctx)
 			require.NoError(t, err)
 			got := health.Saves(health.Backlogs(report)...)
+			got = slices.DeleteFunc(got, func(s health.Save) bool { return s.URL == "s3://writable/" }) // HoldUploads
 			for i := range got {
 				got[i].AgeMs -= got[i].AgeMs % 1000
 				got[i].BehindMs -= got[i].BehindMs % 1000

@@ -13,8 +13,9 @@
 //  1. The leader calls [Service.Prepare] on both holders. Each creates a file and reserves its
 //     space.
 //  2. The writer sends a batch to the first holder. If they share a host, the request has only an
-//     offset in shared memory ([Service.WriteLent]). Otherwise it has the data ([Service.Write]),
-//     and the writer sends each chunk separately, over several connections.
+//     offset in shared memory ([Service.WriteLent]), which may be the job's own tensor. Otherwise it
+//     has the data ([Service.Write]), and the writer sends each chunk separately, over several
+//     connections.
 //  3. receive copies the batch into the node's write buffer (buffer.go), verifies its checksums,
 //     and starts writing it to the file.
 //  4. forward sends the buffer's address to the second holder, whose [Service.Forward] fetches the
