@@ -28,6 +28,7 @@ import (
 	"github.com/kvd-io/kvd/server/internal/cache/jobs"
 	"github.com/kvd-io/kvd/server/internal/cache/readthrough"
 	"github.com/kvd-io/kvd/server/internal/cluster"
+	"github.com/kvd-io/kvd/server/internal/cluster/membership"
 	"github.com/kvd-io/kvd/server/internal/kvstore"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
 	"github.com/kvd-io/kvd/server/internal/shared/traffic"
@@ -141,7 +142,9 @@ func Open(cfg Config) *Cache {
 		Owned:          func() func(layout.KeyHash) bool { return OwnedChunks(members) },
 		Chunks:         c.Chunks,
 		OverflowBytes:  cfg.Memory.LocalCopyOverflow(),
+		Peers:          func() []uint64 { return peerIDs(members) },
 		LivePeers:      members.LivePeers,
+		Go:             cfg.Life.Go,
 		StampBytes:     cfg.Memory.DiskCacheIndex(),
 		FS:             cfg.FS,
 		DataDir:        cfg.DataDir,
@@ -198,6 +201,13 @@ func (c *Cache) OpenServices(replicas readthrough.Replicas, pieces readthrough.P
 		Logger:      cfg.Logger,
 		Metrics:     cfg.Metrics,
 	})
+}
+
+func peerIDs(members *membership.Manager) (ids []uint64) {
+	for _, p := range members.Peers() {
+		ids = append(ids, p.NodeID)
+	}
+	return ids
 }
 
 // Start starts the background tasks of a node that is serving. They end when the node stops.

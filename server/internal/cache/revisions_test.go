@@ -701,7 +701,7 @@ func TestCommitIsListedOnce(t *testing.T) {
 	var driver origin.Driver
 	hub := origin.Store{URL: url, Open: func(string) (origin.Driver, error) { return driver, nil }}
 	servertest.WithCache(t, 1, func(t *testing.T, c *servertest.CacheFixture) {
-		driver = c.Driver
+		driver = unstampedDriver{c.Driver}
 		keys, _ := c.WriteSamples(3)
 		c.Epoch(c.Dial(url), keys...)
 		time.Sleep(5 * time.Second) // for the listing and the disk tier

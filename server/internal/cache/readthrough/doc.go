@@ -67,6 +67,7 @@
 //   - ranges.go explains why some misses get only their range from the origin.
 //   - indexes.go explains how listings are cached like objects.
 //   - revalidate.go explains how a node notices a file that has been replaced without a new version.
+//   - missed.go explains how a node that was unreachable at that time catches up.
 //   - history.go explains how a tagged revision stays readable after the origin has changed.
 //
 // Fetch also serves two kinds of chunks that do not come from an origin, because they need the same

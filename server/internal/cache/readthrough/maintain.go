@@ -32,6 +32,10 @@ func (s *Service) maintainHere(ctx context.Context, req *kvdv1.FetchRequest) (*k
 	if err != nil {
 		return nil, err
 	}
+	if req.GetMode() == kvdv1.FetchRequest_MODE_REVALIDATE && len(req.GetChunks()) == 0 {
+		s.catchUp(ns)
+		return &kvdv1.FetchResponse{Done: true}, nil
+	}
 	st, err := s.store(ns)
 	if err != nil {
 		return nil, err

@@ -30,7 +30,7 @@ import (
 //  4. A node that has recorded another stamp than it is sent asks the origin itself, since the
 //     difference may come from two mounts. It drops its chunks only if its own stamp has changed.
 //
-// A node that cannot be reached in step 3 keeps its chunks until the next listing.
+// missed.go explains how a node that cannot be reached in step 3 catches up.
 
 const (
 	// restatTimeout limits the lookups of step 4 for one request, so that one node's hanging mount
@@ -67,9 +67,10 @@ func (st *store) chunksOf(one *chunk, stamp uint32) iter.Seq[*chunk] {
 	}
 }
 
-// restamp gives the file of a chunk another stamp, and drops the file's chunks. It returns false if
-// the file has that stamp already, or if its stamp is no longer the chunk's.
+// restamp gives the file of a chunk the stamp that it has just been seen with, and drops the file's chunks.
+// It returns false if the file has that stamp already, or if its stamp is no longer the chunk's.
 func (st *store) restamp(ctx context.Context, c *chunk, stamp uint32) bool {
+	defer st.stamps.markChecked(c.key, stamp, st.serial)
 	if stamp == c.stamp || !st.stamps.compareAndSwap(c.key, c.stamp, stamp) {
 		return false
 	}
@@ -193,10 +194,6 @@ func (st *store) announce(ctx context.Context, objects []origin.Object) {
 	if len(objects) == 0 {
 		return
 	}
-	peers := st.peers()
-	if len(peers) == 0 {
-		return
-	}
 	req := &kvdv1.FetchRequest{NamespaceId: st.namespace, Mode: kvdv1.FetchRequest_MODE_REVALIDATE}
 	for _, o := range objects {
 		file := &kvdv1.FetchRequest_Chunk{Key: []byte(o.Key), Version: []byte(o.Version), Size: o.Size, Stamp: o.Stamp}
@@ -205,9 +202,7 @@ func (st *store) announce(ctx context.Context, objects []origin.Object) {
 	// The other nodes must hear of a change even if its client has left, since this node knows it by now.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*restatTimeout)
 	defer cancel()
-	parallel(peers, len(peers), func(peer uint64) {
-		_, _ = st.cluster.MaintainAt(ctx, peer, req) // a node that is down must not stop a job
-	})
+	st.announcer.send(ctx, req)
 }
 
 // serveAnnouncement takes step 4.
@@ -215,7 +210,11 @@ func (st *store) serveAnnouncement(ctx context.Context, req *kvdv1.FetchRequest)
 	var differing []*chunk
 	for _, file := range req.GetChunks() {
 		first := &chunk{}
-		if !st.identify(first, file) || first.stamp == file.GetStamp() {
+		if !st.identify(first, file) {
+			continue
+		}
+		if first.stamp == file.GetStamp() {
+			st.stamps.markChecked(first.key, first.stamp, st.serial)
 			continue
 		}
 		first.object.Stamp = file.GetStamp()

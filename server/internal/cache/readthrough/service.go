@@ -60,8 +60,10 @@ type Config struct {
 	Limiter    *admission.Limiter
 	// ListNamespaces returns the namespaces that this node knows of.
 	ListNamespaces func() []*kvdv1.NamespaceInfo
-	// LivePeers returns the other nodes that are alive.
-	LivePeers func() []uint64
+	// Peers returns the other members, and LivePeers those of them that are alive.
+	Peers, LivePeers func() []uint64
+	// Go runs a function in the background, with a context that ends when the node stops.
+	Go func(func(context.Context))
 	// Owned returns a function that reports whether this node is the owner of the chunks with a
 	// placement, among the nodes that are connected to it.
 	Owned func() func(placement layout.KeyHash) bool
@@ -96,12 +98,14 @@ type Service struct {
 	recentMisses recentMisses
 	metadata     *metadataCache
 	stamps       *stampTable
+	announcer    *announcer
 
 	mu struct {
 		sync.Mutex
 		stores      map[uint32]*store      // by namespace ID
 		origins     map[uint32]namedOrigin // by namespace ID; a namespace can have one without a store
 		suspensions map[uint64]suspension
+		lastSerial  uint32 // see store.serial
 	}
 }
 
@@ -116,6 +120,7 @@ func New(cfg Config) *Service {
 		metrics:      newMetrics(cfg.Metrics),
 		slotQuotas:   &slotQuotas{limit: int(cfg.Arena.StagingBytes() / 2), held: map[string]int{}},
 	}
+	s.announcer = &announcer{cfg: &s.cfg, missed: map[recipient]bool{}}
 	s.overflow.limit = int(cmp.Or(cfg.OverflowBytes, defaultOverflowBytes))
 	var err error
 	s.stamps, err = openStampTable(cfg.FS, cfg.DataDir, int(cmp.Or(cfg.StampBytes, defaultStampBytes)/bytesPerStamp))
@@ -189,6 +194,7 @@ func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *sto
 	} else {
 		counts = s.metrics.forNamespace(ns.GetName())
 	}
+	s.mu.lastSerial++
 	st := &store{
 		namespace:         namespace,
 		scope:             layout.CacheScope{Seed: s.cfg.Cluster.GetHashSeed(), Namespace: namespace},
@@ -201,7 +207,8 @@ func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *sto
 		log:               s.cfg.Logger,
 		owned:             s.cfg.Owned,
 		namespaces:        s.cfg.ListNamespaces,
-		peers:             s.cfg.LivePeers,
+		announcer:         s.announcer,
+		serial:            s.mu.lastSerial,
 		info:              ns,
 		hasPreviousOwners: s.cfg.Chunks.HasPreviousOwners(ns),
 		overflow:          &s.overflow,
@@ -213,6 +220,9 @@ func (s *Service) addStoreLocked(ns *kvdv1.NamespaceInfo, o *meteredOrigin) *sto
 	}
 	if o != nil {
 		st.stamps = s.stamps
+	}
+	if replaced := s.mu.stores[namespace]; replaced != nil {
+		st.missedAnnouncement.Store(replaced.missedAnnouncement.Load())
 	}
 	st.tagged, _ = lru.New[string, taggedView](maxTaggedViews) // the sizes are positive
 	st.versionIDs, _ = lru.New[listedVersion, string](maxVersionIDs)

@@ -17,11 +17,17 @@ const (
 	// stampRecordSize is the size of a stampKey and its stamp in that file.
 	stampRecordSize = 12
 	// bytesPerStamp is the most memory that an entry of a stampTable takes.
-	bytesPerStamp = 32
+	bytesPerStamp = 40
 )
 
 // A stampKey is the start of the layout.ValueID of one version of a file.
 type stampKey [8]byte
+
+type stampEntry struct {
+	stamp uint32
+	// checkedBy is the serial number of the last store that has found the stamp current. It is not saved.
+	checkedBy uint32
+}
 
 // A stampTable has the stamp of each file whose chunks this node may have cached; see revalidate.go.
 // It is safe for concurrent use. The nil table stays empty.
@@ -34,7 +40,7 @@ type stampTable struct {
 	limit int
 
 	mu      sync.RWMutex
-	stamps  map[stampKey]uint32
+	stamps  map[stampKey]stampEntry
 	unsaved []byte // records
 
 	saving  sync.Mutex
@@ -44,7 +50,7 @@ type stampTable struct {
 
 // openStampTable returns the table that was last saved in a directory. It holds up to limit entries.
 func openStampTable(fsys vfs.FS, dir string, limit int) (*stampTable, error) {
-	t := &stampTable{fs: fsys, path: fsys.PathJoin(dir, stampsFile), limit: limit, stamps: map[stampKey]uint32{}}
+	t := &stampTable{fs: fsys, path: fsys.PathJoin(dir, stampsFile), limit: limit, stamps: map[stampKey]stampEntry{}}
 	file, err := fsys.Open(t.path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return t, nil
@@ -71,7 +77,27 @@ func (t *stampTable) get(chunk layout.CacheKey) uint32 {
 	}
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return t.stamps[stampKey(chunk[:])]
+	return t.stamps[stampKey(chunk[:])].stamp
+}
+
+// isChecked reports whether a store has found the stamp of a chunk's file current.
+func (t *stampTable) isChecked(chunk layout.CacheKey, store uint32) bool {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.stamps[stampKey(chunk[:])].checkedBy == store
+}
+
+// markChecked records that a store has found a stamp current, unless the chunk's file has another one by now.
+func (t *stampTable) markChecked(chunk layout.CacheKey, stamp, store uint32) {
+	if t == nil || t.isChecked(chunk, store) {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	key := stampKey(chunk[:])
+	if entry, ok := t.stamps[key]; ok && entry.stamp == stamp {
+		t.stamps[key] = stampEntry{stamp: stamp, checkedBy: store}
+	}
 }
 
 // compareAndSwap replaces the stamp of the file that a chunk belongs to, if the stamp still equals old.
@@ -82,7 +108,7 @@ func (t *stampTable) compareAndSwap(chunk layout.CacheKey, old, stamp uint32) bo
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	key := stampKey(chunk[:])
-	if t.stamps[key] != old {
+	if t.stamps[key].stamp != old {
 		return false
 	}
 	t.putLocked(key, stamp)
@@ -97,7 +123,7 @@ func (t *stampTable) putLocked(key stampKey, stamp uint32) {
 			break
 		}
 	}
-	t.stamps[key] = stamp
+	t.stamps[key] = stampEntry{stamp: stamp}
 }
 
 // save writes the changes to the file. It rewrites the file on first use, and once half of it is outdated.
@@ -110,8 +136,8 @@ func (t *stampTable) save() error {
 	rewrite := len(records) > 0 && (t.file == nil || t.records > 2*len(t.stamps))
 	if rewrite {
 		records = make([]byte, 0, len(t.stamps)*stampRecordSize)
-		for key, stamp := range t.stamps {
-			records = appendStamp(records, key, stamp)
+		for key, entry := range t.stamps {
+			records = appendStamp(records, key, entry.stamp)
 		}
 	}
 	t.mu.Unlock()

@@ -35,7 +35,8 @@ type store struct {
 	log        *slog.Logger
 	owned      func() func(layout.KeyHash) bool // see Config.Owned
 	namespaces func() []*kvdv1.NamespaceInfo    // see Config.ListNamespaces
-	peers      func() []uint64                  // see Config.LivePeers
+	announcer  *announcer
+	serial     uint32 // distinguishes the stores that this process has opened; never zero
 
 	// caching admits whatever adds a chunk to a tier. Once it is closed, the store only passes reads through.
 	caching *lifecycle.Gate
@@ -54,6 +55,8 @@ type store struct {
 
 	// lacksStamps means that the origin has served an object without a stamp, as every bucket does.
 	lacksStamps atomic.Bool
+	// missedAnnouncement means that this store or one that it has replaced has missed some stamps.
+	missedAnnouncement atomic.Bool
 
 	// These fields track the reads in progress, so that concurrent requests can share them. Each
 	// role in which a node loads chunks (see roles.go) has its own set. With a single set, two
@@ -123,21 +126,21 @@ func (st *store) locate(c *chunk) kvdv1.Tier {
 // readLocal sets the results of the chunks that are in memory or on disk, and leaves the others
 // unanswered.
 func (st *store) readLocal(ctx context.Context, chunks []*chunk, r *reply) {
-	var staged []stagedRead
-	var reads []func()
+	var onDisk []*chunk
 	for _, c := range chunks {
 		if st.readMemory(c, r) {
 			c.result.Tier = kvdv1.Tier_TIER_MEMORY
-			continue
+		} else if st.disk.Contains(st.diskKey(c)) {
+			onDisk = append(onDisk, c)
 		}
-		key := st.diskKey(c)
-		if !st.disk.Contains(key) {
-			continue
-		}
+	}
+	var staged []stagedRead
+	var reads []func()
+	for _, c := range st.checkStamps(ctx, onDisk) {
 		if st.memory.ShouldLoad(c.key[:], c.size, c.length) {
 			reads = append(reads, func() { st.promote(ctx, c, r) })
 		} else if slot := r.newSlot(diskcache.BufferSize(c.size, c.skip, c.length)); slot != nil {
-			staged = append(staged, stagedRead{c, key, slot})
+			staged = append(staged, stagedRead{c, st.diskKey(c), slot})
 		} else {
 			reads = append(reads, func() { st.readInline(ctx, c, r) })
 		}
