@@ -51,6 +51,12 @@ type KeptScan = origin.KeptScan
 // scans its whole prefix, unless it [Continues] another.
 func (c *Client) IsUnsorted() bool { return c.objects.IsUnsorted() }
 
+// CanList returns false if the namespace has an origin, and none of its keys can begin with prefix. A listing of
+// such a prefix fails, since it is probably mistyped.
+func (c *Client) CanList(prefix []byte) bool {
+	return c.Origin() == "" || origin.CheckPrefix(string(c.fullPrefix(prefix))) == nil
+}
+
 // WithScanProgress returns a context whose listings call progress while such a scan advances.
 func WithScanProgress(ctx context.Context, progress func()) context.Context {
 	return origin.WithScanProgress(ctx, progress)

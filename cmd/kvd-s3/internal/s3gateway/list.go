@@ -59,6 +59,9 @@ func (r *request) fetchPage(bucket string, q listQuery) (page, error) {
 	if err != nil || q.limit == 0 {
 		return page{}, err
 	}
+	if !c.CanList([]byte(q.prefix)) {
+		return page{}, nil // S3 has no invalid prefixes, but only ones that match nothing.
+	}
 	m := marker{key: q.marker}
 	if c.Origin() != "" {
 		m = parseMarker(q.marker)
