@@ -166,15 +166,7 @@ def test_status_after_a_failed_upload(job, statement, status):
         assert process.wait() == status, errors
 
 
-@pytest.mark.parametrize(
-    ("ending", "faults", "error"),
-    [
-        ("file.close()", {"ReadOnly": True}, "OriginDeniedError"),
-        ("try: [][0]\n    except IndexError: file.close()", {}, "InvalidError"),
-    ],
-    ids=["denied", "discarded"],
-)
-def test_task_fails_if_the_main_process_lacks_kvd(writable_s3, key, ending, faults, error):
+def test_task_fails_if_the_main_process_lacks_kvd(writable_s3, key):
     script = f"""
 import concurrent.futures, multiprocessing, sys
 def save():
@@ -182,7 +174,7 @@ def save():
     file = kvd.Client("s3://writable/{key}", writable=True).open("model", "wb")
     print("opened", flush=True)
     commands.readline()
-    {ending}
+    file.close()
 commands = open("/dev/stdin")
 with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as executor:
     print(type(executor.submit(save).exception()).__name__)
@@ -190,9 +182,9 @@ with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with running(sys.executable, "-c", script, **pipes) as process:
         assert process.stdout.readline() == "opened\n"
-        writable_s3.set_faults(**faults)
+        writable_s3.set_faults(ReadOnly=True)
         try:
-            assert process.communicate("\n")[0] == f"{error}\n"
+            assert process.communicate("\n")[0] == "OriginDeniedError\n"
         finally:
             writable_s3.set_faults()
 

@@ -86,6 +86,11 @@ def test_exception_behind_a_cache(fs, path, cache, opener, tmp_path):
     assert fs.cat(path) == OLD
     assert cached.cat(path) == OLD
 
+    with pytest.raises(SystemExit), open_file() as file:
+        file.write(b"fragment")
+        sys.exit(0)
+    assert_lost(fs, path, "SystemExit")
+
     try:
         raise KeyError
     except KeyError:
@@ -249,11 +254,16 @@ def test_close_in_a_handler(fs, path, error, caplog):
     close_while_handling(fs.open(path, "wb"), error)
     assert f"closed during {error.__name__}" in caplog.text
     fs.pipe(f"{path}.next", b"the next checkpoint")
+    fs.flush(f"{path}.next")
     assert_lost(fs, path, "close it after the except or finally block")
 
 
 SETTLEMENTS = {
     "abort": lambda file, client, key: file.abort(),
+    "open": lambda file, client, key: client.open(key, "wb").close(),
+    "put": lambda file, client, key: client.put(key, b"new"),
+    "put_many": lambda file, client, key: client.put_many({key: b"new"}),
+    "rename": lambda file, client, key: (client.put("t" + key, b""), client.rename("t" + key, key)),
 }
 
 
@@ -270,6 +280,14 @@ def test_append_settles_nothing(fs, path):
     close_while_handling(fs.open(path, "wb"), IndexError)
     fs.open(path, "ab").close()
     assert_lost(fs, path, "IndexError")
+
+
+def test_loss_is_settled_through_another_url(writable_s3, key):
+    with kvd.Client(f"s3://writable/{key}", writable=True) as run:
+        close_while_handling(run.open("step/model", "wb"), IndexError)
+        with kvd.Client(f"s3://writable/{key}/step", writable=True) as step:
+            step.put("model", b"new")
+        run.flush()
 
 
 @pytest.mark.parametrize("is_collected_first", [False, True])
@@ -382,6 +400,31 @@ def test_new_file_whose_finalizer_never_runs(fs, path, holder):
     result = run(script, f"{path}.new")
     assert result.returncode == 1 and "never closed" in result.stderr, result.stderr
     assert not fs.exists(f"{path}.new")
+
+
+@pytest.mark.parametrize(
+    "workers",
+    ["context.Pool(1)", "concurrent.futures.ProcessPoolExecutor(1, context)"],
+    ids=["pool", "executor"],
+)
+@pytest.mark.parametrize(
+    "ending", ["pass", "try: [][0]\n    except IndexError: file.close()"], ids=["none", "handler"]
+)
+def test_loss_fails_the_task_if_the_main_process_lacks_kvd(fs, path, workers, ending):
+    script = f"""
+import concurrent.futures, multiprocessing, fsspec
+def save(path):
+    file = fsspec.filesystem("kvd").open(path, "wb")
+    {ending}
+    print("continued", flush=True)
+context = multiprocessing.get_context("fork")
+with {workers} as workers:
+    list(workers.map(save, [{path!r}]))
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert (result.returncode, result.stdout) == (1, "continued\n"), result.stderr
+    assert "InvalidError" in result.stderr
+    assert fs.cat(path) == OLD
 
 
 def test_other_process_settles_a_loss(fs, path):

@@ -13,7 +13,8 @@ that is closed, a file that is closed after `StopIteration`, and an fsspec file 
 but replaces nothing.
 
 `close` does not raise a loss, because that would skip the rest of a handler that may save the job.
-A child posts its losses in a ledger, so that they also fail the main process.
+A child posts its losses in a ledger, so that they also fail the main process. If that process
+has not imported kvd, a worker fails its task instead.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ class _Save:
     file: weakref.ref[AtomicFile] | None = None
     entry: Entry | None = None
     is_unclosed = False
+    is_unheard = False  # whether only an exception can bring the loss to the program's notice
     is_superseded = False  # whether the key has been stored since the file was opened
 
     def __init__(self, name: str, key: str = "") -> None:
@@ -90,6 +92,8 @@ class _Save:
         _lost[self] = message
         if not has_crashed():
             self._post(message)
+            if not self.entry and processes.is_worker():
+                self.is_unheard = not processes.check_before_results(lambda: _raise(list(_lost)))
         on_normal_exit(_raise_at_exit)
 
     def settle(self) -> None:
@@ -158,8 +162,8 @@ class AtomicFile(_BinaryFile):
                 f"it was closed during {_kind(error)}",
                 "close it after the except or finally block to store it, or call abort",
             )
-            if self._save in _lost and not self._save.entry and processes.is_worker():
-                _raise([self._save])  # only the failure of its task can reach the program
+            if self._save.is_unheard:
+                _raise([self._save])
 
     def abort(self) -> None:
         """Close the file and discard its contents, unless they are already committed."""
@@ -348,7 +352,7 @@ def _end_open_files() -> None:
     if skips_finalizers() and has_crashed():
         return
     for save in list(_open):
-        file = save.file and save.file()
+        file = save.file() if save.file else None
         if file is not None and (skips_finalizers() or not file._is_left_to_finalizer()):
             file._discard_unclosed()
     fail_if_any_remain(_open)

@@ -128,7 +128,7 @@ def _calls_that_fail(status: int) -> list[Callable[[], object]]:
        all handlers of `__cxa_atexit` at once, and so `_exit(status)`. Otherwise it does nothing.
     3. `_exit(s)`.
     """
-    calls = [("__cxa_atexit", _LIBC["_exit"], ctypes.c_void_p(status), None)]
+    calls: list[tuple[Any, ...]] = [("__cxa_atexit", _LIBC["_exit"], ctypes.c_void_p(status), None)]
     if hasattr(_LIBC, "on_exit"):  # musl lacks it, so there any status is replaced
         calls += [("on_exit", _LIBC[name], None, None) for name in ("_exit", "__cxa_finalize")]
     calls += [("__cxa_atexit", _LIBC["fflush"], None, None)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import sys
+from collections.abc import Callable
 from typing import Any
 
 
@@ -31,6 +32,24 @@ def is_loader_worker() -> bool:
 def is_killed_when_done() -> bool:
     """Report whether this process ends by its parent's SIGTERM, as after `with Pool()`."""
     return _is_daemon() and not is_loader_worker()
+
+
+def check_before_results(check: Callable[[], None]) -> bool:
+    """Make a pool's or executor's worker call `check` after each task, which fails if that raises.
+
+    No pool has a hook for this, but each one fails a task whose result it cannot send. Return False
+    if this process is no such worker.
+    """
+    if not _target_name().endswith((".pool.worker", "._process_worker")):
+        return False
+    pipe = current_child()._args[1]._writer
+
+    def send_bytes(result: bytes) -> None:
+        check()
+        type(pipe).send_bytes(pipe, result)
+
+    pipe.send_bytes = send_bytes
+    return True
 
 
 def _is_daemon() -> bool:
