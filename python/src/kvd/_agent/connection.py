@@ -410,7 +410,10 @@ class Connection:
     def _map(self, slot: int, size: int) -> SharedBuffer:
         self.send(Op.MAP, args=size, slot=slot)
         self._read_some(1, socket.MSG_PEEK)  # raises AgentError if no response arrives
-        _, fds, _, _ = socket.recv_fds(self._socket, 1, 1)
+        # socket.recv_fds imports a module, which fails if a finalizer writes during the shutdown.
+        _, messages, _, _ = self._socket.recvmsg(1, socket.CMSG_LEN(struct.calcsize("i")))
+        rights = (data for _, kind, data in messages if kind == socket.SCM_RIGHTS)
+        fds = [fd for data in rights for (fd,) in struct.iter_unpack("i", data)]
         try:
             self.receive()
             if not fds:
