@@ -52,13 +52,6 @@ func DirectWriteTime(writeID string) (time.Time, bool) {
 	return time.Unix(0, nanos), true
 }
 
-// HasStartTime reports whether the [DirectWriteTime] of an ID is the start of a multipart upload. Any
-// other direct write takes its time when it is committed.
-func HasStartTime(writeID string) bool {
-	_, isDirect := DirectWriteTime(writeID)
-	return isDirect && strings.HasSuffix(writeID, StartSuffix)
-}
-
 // A ClusterWriteID is the [Write.ID] of a write that a cluster has uploaded.
 type ClusterWriteID struct {
 	// Tag is unique to the key, its namespace and the clusters that descend from one another.

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -105,7 +106,7 @@ func TestDirectWriteIDSaysWhenItWasTaken(t *testing.T) {
 		require.NoError(t, err)
 		written, ok := origin.DirectWriteTime(writeID)
 		require.True(t, ok, key)
-		require.Equal(t, key == "large", origin.HasStartTime(writeID), key)
+		require.Equal(t, key == "large", strings.HasSuffix(writeID, origin.StartSuffix), key)
 		require.Equal(t, key == "large", written.Before(beforeCommit), key)
 	}
 }

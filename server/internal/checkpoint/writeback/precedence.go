@@ -28,17 +28,13 @@ import (
 //   - The object's modification time in the origin is before the time of the change. The uploader
 //     measures the offset of the origin's clock from its own, so the clocks need not be
 //     synchronized.
-//   - The modification time is too coarse to decide, but the other writer's own timestamp, in the
-//     object's write ID, is before the change. That timestamp is trusted only if it agrees with the
-//     modification time, so a wrong clock can misorder only writes that are less than maxTie apart.
+//   - The modification time is too close to the change to decide, but the other writer's own
+//     timestamp, in the object's write ID, is before the change. A wrong clock can thus misorder only
+//     writes that are less than maxTie apart.
 //
-// The timestamp of a direct multipart upload need not agree, because it is taken when the upload
-// begins. For example, a job takes seven seconds to write a large file without a cluster, and then
-// at once replaces the file through this cluster. The write ID marks such a timestamp, which counts
-// only if the object was modified too close to the change for the origin's clock to decide.
-//
-// If the request that wrote an object took seconds, the writer seems to have a slow clock.
-// A change within the next two seconds is then reported as a conflict.
+// The timestamp need not agree with the modification time, because it is taken when the write begins.
+// For example, a job takes seven seconds to write a file without a cluster, and then at once replaces
+// the file through this cluster.
 //
 // If the change's client had seen the object's version, or has relied on it, the object counts as
 // earlier unless the same evidence shows it to be later. The version alone proves nothing, because
@@ -114,7 +110,7 @@ func (otherWriterError) Unwrap() error { return origin.ErrConflict }
 // according to the origin, and writeID has its time according to its writer.
 func precedes(modified interval, writeID string, changed time.Time) bool {
 	claimed := origin.WriteTime(writeID)
-	isTrusted := modified.confirms(claimed) || (origin.HasStartTime(writeID) && modified.confirms(changed))
+	isTrusted := modified.confirms(claimed) || (!claimed.IsZero() && modified.confirms(changed))
 	return modified.latest.Before(changed) || (isTrusted && claimed.Before(changed))
 }
 

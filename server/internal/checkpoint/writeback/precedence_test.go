@@ -32,7 +32,7 @@ func TestOtherKvdWriters(t *testing.T) {
 	const moment = 10 * time.Millisecond
 	for name, test := range map[string]struct {
 		after                  time.Duration // from the change to the end of the other write
-		multipart              time.Duration // how long the other write took, if it was a multipart upload
+		took                   time.Duration // how long the other write took
 		writerSkew, originSkew time.Duration
 		conflicts              bool
 	}{
@@ -40,27 +40,23 @@ func TestOtherKvdWriters(t *testing.T) {
 		"just earlier":               {after: -moment},
 		"earlier, fast clocks":       {after: -3 * time.Second, writerSkew: time.Hour, originSkew: time.Hour},
 		"just earlier, wrong origin": {after: -moment, originSkew: time.Hour + time.Second/2},
-		"just earlier, wrong writer": {after: -moment, writerSkew: -time.Hour, conflicts: true},
+		"just earlier, slow writer":  {after: -moment, writerSkew: -time.Hour},
 		"just earlier, fast writer":  {after: -moment, writerSkew: time.Hour, conflicts: true},
 		"later":                      {after: time.Minute, conflicts: true},
 		"just later":                 {after: moment, conflicts: true},
 		"later, slow clocks":         {after: time.Minute, writerSkew: -time.Hour, originSkew: -time.Hour, conflicts: true},
-		"just later, slow writer":    {after: moment, writerSkew: -3 * time.Second, conflicts: true},
 		"soon after, slow writer":    {after: 2*modTimeResolution + moment, writerSkew: -time.Hour, conflicts: true},
 
-		"multipart, just earlier": {after: -moment, multipart: 7 * time.Second},
-		"multipart, begun later":  {after: 2 * moment, multipart: moment, conflicts: true},
-		"multipart, soon after":   {after: 2*modTimeResolution + moment, multipart: 7 * time.Second, conflicts: true},
+		"long write, just earlier": {after: -moment, took: 7 * time.Second},
+		"long write, concurrent":   {after: moment, took: 7 * time.Second},
+		"long write, begun later":  {after: 2 * moment, took: moment, conflicts: true},
+		"long write, soon after":   {after: 2*modTimeResolution + moment, took: 7 * time.Second, conflicts: true},
 	} {
-		writeIDs := []func(time.Time) string{directID, otherClusterID}
-		if test.multipart > 0 {
-			writeIDs = []func(time.Time) string{directMultipartID}
-		}
-		for _, writeID := range writeIDs {
+		for _, writeID := range []func(time.Time) string{directID, directMultipartID, otherClusterID} {
 			t.Run(name, func(t *testing.T) {
 				inWorld(t, func(w *world) {
 					w.originSkew = test.originSkew
-					began := time.Now().Add(time.Minute + test.after - test.multipart)
+					began := time.Now().Add(time.Minute + test.after - test.took)
 					time.AfterFunc(time.Minute+test.after, func() { w.otherWriter(writeID(began.Add(test.writerSkew))) })
 					pass(time.Minute)
 					w.put("k", "ours")
