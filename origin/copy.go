@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 
 	"golang.org/x/sync/errgroup"
 )
@@ -39,7 +40,18 @@ func (o *Origin) DivideCopy(size, partSize int64) (parts []*SizedPart) {
 // returns [ErrChanged] if source.Version is no longer current.
 func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part, error) {
 	copies := o.DivideCopy(source.Size, PartSize(source.Size))
-	if err := o.CopySizedParts(ctx, u, source, copies); err != nil {
+	var testing sync.WaitGroup
+	defer testing.Wait()
+	var refused bool
+	if _, isKnown := o.enforced.Load(sourceCondition{}); !isKnown && o.CopiesRanges() && len(copies) < MaxParts {
+		testing.Go(func() { refused = o.refusesFalseSource(ctx, u, source.Key, len(copies)+1) })
+	}
+	if err := o.copyAll(ctx, u, source, copies); err != nil {
+		return nil, err
+	}
+	testing.Wait()
+	o.enforced.LoadOrStore(sourceCondition{}, refused)
+	if err := o.checkSource(ctx, source); err != nil {
 		return nil, err
 	}
 	parts := make([]Part, len(copies))
@@ -52,6 +64,13 @@ func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part
 // CopySizedParts fills parts with the bytes at the same offsets of source, and sets their tags. Each part is a
 // request with its own retries.
 func (o *Origin) CopySizedParts(ctx context.Context, u Upload, source Object, parts []*SizedPart) error {
+	if err := o.copyAll(ctx, u, source, parts); err != nil {
+		return err
+	}
+	return o.checkSource(ctx, source)
+}
+
+func (o *Origin) copyAll(ctx context.Context, u Upload, source Object, parts []*SizedPart) error {
 	if err := CheckKey(source.Key); err != nil {
 		return o.wrap("copy", source.Key, err)
 	}
@@ -60,10 +79,10 @@ func (o *Origin) CopySizedParts(ctx context.Context, u Upload, source Object, pa
 	for _, p := range parts {
 		group.Go(func() error { return o.copyPart(groupCtx, u, source, p) })
 	}
-	err := group.Wait()
-	if err == nil {
-		err = o.checkUnchanged(ctx, source) // the store may have ignored the condition
-	}
+	return o.wrapCopyError(source, group.Wait())
+}
+
+func (o *Origin) wrapCopyError(source Object, err error) error {
 	if errors.Is(err, ErrNotFound) {
 		err = fmt.Errorf("%w: the object was deleted", ErrChanged)
 	}
@@ -82,10 +101,28 @@ func (o *Origin) copyPart(ctx context.Context, u Upload, source Object, p *Sized
 	})
 }
 
-func (o *Origin) checkUnchanged(ctx context.Context, obj Object) error {
-	current, _, err := o.inspect(ctx, obj.Key)
-	if err == nil && current.Version != obj.Version {
-		return ErrChanged
+// sourceCondition is the key in Origin.enforced that says whether the store refuses to copy a part from another
+// version than the request names.
+type sourceCondition struct{}
+
+// refusesFalseSource tries to fill a spare part from a version that the source does not have. If the store
+// accepts that, completing the upload discards the part.
+func (o *Origin) refusesFalseSource(ctx context.Context, u Upload, key string, spare int) bool {
+	copyPart := func(ctx context.Context) error {
+		_, err := o.driver.CopyPart(ctx, u, Part{Number: spare}, Range{Key: key, Version: falseVersion, Length: 1})
+		return err
 	}
-	return err
+	return errors.Is(o.attemptWrite(ctx, u.Key, o.writeOperation(copyPart)), ErrChanged)
+}
+
+// checkSource returns [ErrChanged] if the parts that were just copied may be from another version of source.
+func (o *Origin) checkSource(ctx context.Context, source Object) error {
+	if enforced, ok := o.enforced.Load(sourceCondition{}); ok && enforced.(bool) {
+		return nil
+	}
+	current, _, err := o.inspect(ctx, source.Key)
+	if err == nil && current.Version != source.Version {
+		err = ErrChanged
+	}
+	return o.wrapCopyError(source, err)
 }

@@ -64,21 +64,22 @@ type Remote struct {
 	// cluster of that epoch.
 	Epoch uint32
 
-	KV        kvdv1.KVClient
-	Blobs     kvdv1.BlobsClient
-	Pieces    kvdv1.PiecesClient
-	Holder    kvdv1.HolderClient
-	Evictable kvdv1.EvictableClient
-	Cache     kvdv1.CacheClient
-	Revisions kvdv1.RevisionsClient
-	WriteBack kvdv1.WriteBackClient
-	Access    kvdv1.AccessClient
-	Cluster   kvdv1.ClusterClient
-	Operator  kvdv1.OperatorClient
-	Backup    kvdv1.BackupClient
-	Gossip    kvdv1.GossipClient
-	Integrity kvdv1.IntegrityClient
-	Monitor   kvdv1.MonitorClient
+	KV         kvdv1.KVClient
+	Blobs      kvdv1.BlobsClient
+	Pieces     kvdv1.PiecesClient
+	Holder     kvdv1.HolderClient
+	Evictable  kvdv1.EvictableClient
+	Cache      kvdv1.CacheClient
+	Revisions  kvdv1.RevisionsClient
+	WriteBack  kvdv1.WriteBackClient
+	ServerCopy kvdv1.ServerCopyClient
+	Access     kvdv1.AccessClient
+	Cluster    kvdv1.ClusterClient
+	Operator   kvdv1.OperatorClient
+	Backup     kvdv1.BackupClient
+	Gossip     kvdv1.GossipClient
+	Integrity  kvdv1.IntegrityClient
+	Monitor    kvdv1.MonitorClient
 	// BulkHolder is like Holder, but spreads concurrent requests over several connections, and may send
 	// one twice.
 	BulkHolder kvdv1.HolderClient
@@ -197,6 +198,7 @@ func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reacha
 		Cache:         kvdv1.NewCacheClient(bound),
 		Revisions:     kvdv1.NewRevisionsClient(bound),
 		WriteBack:     kvdv1.NewWriteBackClient(bound),
+		ServerCopy:    kvdv1.NewServerCopyClient(bound),
 	}
 }
 

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
@@ -59,6 +58,12 @@ func (ns *Namespace) commit(ctx context.Context, p *put, inline []byte, manifest
 	}
 	changed := ns.trackChange(p.key)
 	resp, err := ns.sendInGroup(ctx, p, req)
+	if errors.Is(err, kvd.ErrInvalid) && req.SourceKey != nil && req.Source == nil {
+		// An older leader refuses a source outside the declared directory, and a copy that keeps its ETag.
+		p.sourceKey = nil
+		p.Attributes.ETag = ""
+		return ns.commit(ctx, p, inline, manifest)
+	}
 	if !p.isTouch() {
 		changed(resp)
 	}
@@ -218,88 +223,4 @@ func (d clusterDestination) openBase(ctx context.Context, key []byte) (*Reader, 
 
 func (d clusterDestination) appendBackoff() *backoff.Backoff {
 	return d.ns.layers.Cluster.NewBackoff(0)
-}
-
-// openSource opens the source of a copy. Unlike Namespace.Open, it does not prefetch an origin's
-// object, because a server-side copy may make the bytes unnecessary. For a touch, it does not fetch
-// a small value either, so the caller may use only the Reader's description of the value.
-func (clusterDestination) openSource(ctx context.Context, c *copyCall) (*Reader, error) {
-	if !c.ns.WritesBack() {
-		return c.ns.Open(ctx, c.src, read.Linearizable)
-	}
-	o, err := c.ns.Lookup(ctx, c.src, read.Options{Consistency: read.Linearizable, Attributes: true, OmitValue: true})
-	if err != nil {
-		return nil, err
-	}
-	if !o.InOrigin() && !c.touches() {
-		return c.ns.Open(ctx, c.src, read.Linearizable)
-	}
-	info, err := c.ns.describe(ctx, &o, read.Linearizable)
-	if err != nil {
-		return nil, err
-	}
-	return c.ns.newReader(ctx, o, info), nil
-}
-
-func (clusterDestination) copy(ctx context.Context, c *copyCall, r *Reader) (Info, error) {
-	from, withoutBytes, err := c.describeSource(ctx, r)
-	if err != nil {
-		return Info{}, err
-	}
-	p := c.newPut(from)
-	if withoutBytes {
-		return c.writeWithoutBytes(ctx, &p, r)
-	}
-	copyRange := (*Writer).CopyRange
-	if c.crossesDirectories() {
-		p.sourceKey = nil
-		copyRange = (*Writer).moveRange
-	}
-	w, err := c.ns.create(ctx, p)
-	if err != nil {
-		return Info{}, err
-	}
-	_ = copyRange(w, r, 0, r.Size()) // Close returns any error
-	err = w.Close()
-	return w.info, err
-}
-
-// archives are the storage classes whose objects must be restored before they can be copied.
-var archives = []string{"GLACIER", "DEEP_ARCHIVE"}
-
-// describeSource returns the description of the copy's source. withoutBytes reports whether the
-// cluster or the origin can make the copy without the client reading and writing the bytes.
-//
-// In case of doubt, withoutBytes is false. If the source is unreadable, the client's own read then
-// fails this call. A server-side copy would instead be acknowledged, fail later, and block the
-// upload queue.
-func (c *copyCall) describeSource(ctx context.Context, r *Reader) (info Info, withoutBytes bool, err error) {
-	if c.touches() || !r.object.InOrigin() {
-		return r.info, c.touches(), nil
-	}
-	info = r.info
-	// If OriginKey is set, the source is itself a server-side copy that is still queued. The object
-	// behind it was checked when that copy was written, so the origin is not asked again.
-	current := true
-	if r.object.Manifest.OriginKey == "" {
-		info, current, err = r.askOrigin(ctx)
-	}
-	isMarker := bytes.HasSuffix(c.dst, []byte("/"))
-	archived := slices.Contains(archives, info.Headers[layout.StorageClass])
-	// Until a server-side copy is made, its readers read the source object. A copy onto the same
-	// key would overwrite that object under them, so it must carry its own bytes.
-	return info, current && !c.ontoItself() && !c.crossesDirectories() && !isMarker && !archived, err
-}
-
-func (c *copyCall) writeWithoutBytes(ctx context.Context, p *put, r *Reader) (to Info, err error) {
-	if err := p.check(); err != nil {
-		return Info{}, err
-	}
-	p.source = &kvdv1.CopySource{Version: r.info.Version, Size: r.info.Size}
-	if r.object.InOrigin() {
-		p.source.OriginVersion = []byte(r.object.Manifest.OriginVersion)
-	}
-	to = Info{Size: r.info.Size, ETag: r.info.ETag, Digest: r.info.Digest, Dirty: r.info.Dirty || !c.ontoItself()}
-	to.Version, err = c.ns.commit(ctx, p, nil, nil)
-	return to, err
 }

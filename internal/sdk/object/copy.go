@@ -50,7 +50,8 @@ func (ns *Namespace) Rename(ctx context.Context, src, dst []byte, opts CopyOptio
 	if err := c.run(ctx); err != nil {
 		return Info{}, fmt.Errorf("rename: %w", err)
 	}
-	_, err := ns.Delete(ctx, src, WriteOptions{IfVersion: c.sourceVersion})
+	// The copy has just looked the source up, and the upload queue checks its version again.
+	_, err := ns.CacheListings(maxListingAge).Delete(ctx, src, WriteOptions{IfVersion: c.sourceVersion})
 	if err != nil && !errors.Is(err, kvd.ErrConflict) {
 		// The cause is formatted with %v, not wrapped. It may match an error that tells callers
 		// that nothing was written, which is true of the delete but not of the rename.
@@ -87,8 +88,8 @@ func (c *copyCall) touches() bool {
 }
 
 // crossesDirectories reports whether the source lies outside the directory that the copy declares, or in
-// another namespace. Such a copy is an ordinary write of the source's bytes. If it depended on the source's object
-// or chunks, the source's job and the destination's would have to wait for each other, and be rolled back together.
+// another namespace. Such a copy is not ordered with the changes of its source, or the source's job and the
+// destination's would have to wait for each other, and be rolled back together.
 func (c *copyCall) crossesDirectories() bool {
 	ns := c.ns.Info()
 	containsSource := func(url string) bool { return strings.HasPrefix(ns.Origin+string(c.src), url) }

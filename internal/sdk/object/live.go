@@ -32,6 +32,7 @@ type liveFinder struct {
 	origin    *liveOrigin
 	immutable *immutableOrigin // nil if the origin can change
 	ages      maxAges
+	noRead    bool                                  // see withoutReading
 	s3ETags   *gencache.Cache[writtenValue, string] // of values that have been uploaded
 }
 
@@ -134,7 +135,7 @@ func (f *liveFinder) find(ctx context.Context, lookups []lookup, opts read.Optio
 func (f *liveFinder) findValid(ctx context.Context, all []lookup, opts read.Options, readRecords recordReader) error {
 	start := f.origin.horizon.now().sent
 	p := forRead
-	if opts.OmitValue {
+	if opts.OmitValue || f.noRead {
 		p = forStat
 	}
 	head, err := f.unwrittenHead(ctx, opts.Consistency, func(written dirset.Set) bool {
@@ -222,6 +223,10 @@ func (f *liveFinder) invalidate(ctx context.Context, o *Object) {
 	if !o.Manifest.Cached() {
 		return
 	}
+	if o.Manifest.OriginKey != "" {
+		// The source of a queued server-side copy is gone, so only the upload makes the value readable again.
+		_ = f.revisions.AwaitUploads(ctx, layout.ExactPrefix(string(o.Key)))
+	}
 	_, _ = f.uncached().describe(ctx, o.Key, read.Options{Consistency: read.Newest, OmitValue: true})
 }
 
@@ -229,6 +234,13 @@ func (f *liveFinder) invalidate(ctx context.Context, o *Object) {
 func (f *liveFinder) uncached() *liveFinder {
 	view := *f
 	view.ages = maxAges{}
+	return &view
+}
+
+// withoutReading returns a finder whose lookups are as fresh as a Stat, and make the nodes fetch nothing.
+func (f *liveFinder) withoutReading() *liveFinder {
+	view := *f
+	view.noRead = true
 	return &view
 }
 

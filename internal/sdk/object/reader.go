@@ -82,6 +82,9 @@ func (r *Reader) follow(ctx context.Context, err error) bool {
 	if !copied && !errors.Is(err, kvd.ErrValueLost) {
 		return false
 	}
+	if copied {
+		r.ns.finder.invalidate(ctx, &r.object)
+	}
 	o, err := r.ns.Lookup(ctx, r.object.Key, read.Options{Consistency: read.Linearizable, OmitValue: true})
 	if err != nil || o.Version != r.object.Version || o.SameBytes(&r.object) {
 		return false

@@ -87,6 +87,35 @@ func (s *Store) AwaitExternal(ctx context.Context, prefix string) error {
 	return l.awaitUploads(ctx, slices.DeleteFunc(queues, isOwn))
 }
 
+// AwaitWorking is like AwaitExternal, but does not wait for a namespace whose uploads under the prefix are failing.
+// It returns the IDs of those namespaces.
+func (s *Store) AwaitWorking(ctx context.Context, prefix string) (failing []uint32, err error) {
+	l := &lister{store: s, prefix: prefix}
+	queues, err := l.findUploads(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, q := range queues {
+		if q.overlap == 0 {
+			continue
+		}
+		if q.failing || l.awaitUploads(ctx, []queue{q}) != nil {
+			failing = append(failing, q.overlap)
+		}
+	}
+	return failing, nil
+}
+
+// AwaitUploads waits until the origin has the changes under a prefix, or one of them needs an operator.
+func (s *Store) AwaitUploads(ctx context.Context, prefix string) error {
+	l := &lister{store: s, prefix: prefix}
+	queues, err := l.findUploads(ctx)
+	if err != nil {
+		return err
+	}
+	return l.awaitUploads(ctx, queues)
+}
+
 func (l *lister) isWritten(head *Head) bool {
 	return head.Written.Overlaps(l.prefix) || head.External.Overlaps(l.prefix)
 }
@@ -114,6 +143,7 @@ type queue struct {
 	overlap uint32 // see kvdv1.BacklogRequest
 	through uint64
 	changes int64 // the number of changes that findUploads saw
+	failing bool  // whether one of them had an error
 }
 
 // findUploads returns the queues that have changes under the prefix. With an error, it returns those found so far.
@@ -124,7 +154,12 @@ func (l *lister) findUploads(ctx context.Context) (queues []queue, err error) {
 			return queues, err
 		}
 		if b.GetChanges() > 0 {
-			queues = append(queues, queue{overlap: overlaps[0], through: b.GetThrough(), changes: b.GetChanges()})
+			queues = append(queues, queue{
+				overlap: overlaps[0],
+				through: b.GetThrough(),
+				changes: b.GetChanges(),
+				failing: b.GetError() != nil,
+			})
 		}
 		overlaps = append(overlaps, b.GetOverlaps()...)
 	}

@@ -128,6 +128,9 @@ func (c *contest) change(ctx context.Context, client *core.Client, rng *rand.Ran
 		_, err = client.Delete(ctx, key)
 	case 1:
 		_, err = client.Copy(ctx, []byte(contestedKeys[1-i]), key)
+		if errors.Is(err, kvd.ErrOutcomeUnknown) && strings.Contains(err.Error(), "has not copied the source") {
+			return nil
+		}
 	case 2, 3:
 		_, err = client.Put(ctx, key, c.newFile())
 		return err
@@ -184,7 +187,7 @@ func TestCompetingWritersWithACluster(t *testing.T) {
 	}
 	c.run(ctx, ranks, false)
 
-	// Only the copy of an object that the outside writer has since replaced needs an operator.
+	// A copy needs an operator only if the outside writer has both overtaken its upload and replaced its source.
 	for {
 		var left kvd.Backlog
 		err := ranks[0].Flush(ctx, nil, func(b kvd.Backlog) { left = b })

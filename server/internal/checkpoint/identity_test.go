@@ -16,6 +16,7 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/servertest"
+	"github.com/kvd-io/kvd/storage/layout"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
 
@@ -59,9 +60,8 @@ func TestReaderFollowsARenamedObject(t *testing.T) {
 		const size = 3 << 20
 		w.WriteFile("a", size)
 		want := w.Stat("a")
-		release := w.HoldUploads()
-		renameKey(w, "a", "b")
-		renameKey(w, "b", "c")
+		blockUploads(w, w.Runs)
+		renameKey(w, "a", "c")
 		require.True(t, w.Stat("c").Dirty)
 		var readers [2]*core.Reader
 		for i := range readers {
@@ -70,7 +70,9 @@ func TestReaderFollowsARenamedObject(t *testing.T) {
 			defer r.Close()
 			readers[i] = r
 		}
-		release()
+		require.NoError(t, w.Runs.Resolve(w.Ctx, []byte("taken"), core.Discard))
+		w.Remove("taken/file")
+		w.Flush()
 		requireOrigin(w, map[string][]byte{"c": servertest.RandomValue(size)})
 		require.Zero(t, w.Parts.Load())
 		got := w.Stat("c")
@@ -98,29 +100,12 @@ func TestEmptyObjectKeepsItsETag(t *testing.T) {
 	})
 }
 
-func TestSourceChangesBeforeTheCopy(t *testing.T) {
+func TestRenameOfAnObjectThatIsGone(t *testing.T) {
 	servertest.WithWritable(t, 1, 0, func(t *testing.T, w *servertest.WritableFixture) {
 		w.WriteFile("a", 10)
-		w.Refusal.Store(&origin.ErrUnavailable)
-		renameKey(w, "a", "b")
-		renameKey(w, "b", "c")
-		w.WriteFile("a", 20)
-		w.Refusal.Store(nil)
-		_, err := w.Runs.Get(w.Ctx, []byte("c"))
-		require.ErrorIs(t, err, kvd.ErrChanged)
-		require.ErrorContains(t, w.Runs.Flush(w.Ctx, nil, nil), `"b" is a copy of "a"`)
-		require.ErrorIs(t, w.Runs.Resolve(w.Ctx, []byte("b"), core.Overwrite), kvd.ErrInvalid)
-		for _, key := range []string{"b", "c"} {
-			require.ErrorIs(t, w.Runs.Flush(w.Ctx, nil, nil), kvd.ErrOriginConflict, key)
-			require.NoError(t, w.Runs.Resolve(w.Ctx, []byte(key), core.Discard))
-		}
-		w.Flush()
-		requireOrigin(w, map[string][]byte{"a": servertest.RandomValue(20)})
-
-		// A change that has already happened fails the rename itself.
 		w.Stat("a")
 		require.NoError(t, os.Remove(filepath.Join(w.Dir, "a")))
-		_, err = w.Runs.Rename(w.Ctx, []byte("a"), []byte("d"))
+		_, err := w.Runs.Rename(w.Ctx, []byte("a"), []byte("d"))
 		require.ErrorIs(t, err, kvd.ErrNotFound)
 	})
 }
@@ -169,7 +154,8 @@ func TestCopiesInTheOriginMatchAModel(t *testing.T) {
 		const keys = 6
 		model := map[string][]byte{}
 		for i := range keys {
-			model[string(w.WriteFile(fmt.Sprint(i), i))] = servertest.RandomValue(i)
+			size := i + i%2*layout.ChunkSize // the origin copies only large files
+			model[string(w.WriteFile(fmt.Sprint(i), size))] = servertest.RandomValue(size)
 		}
 		for step := range 150 {
 			from := fmt.Sprint(random.IntN(keys))

@@ -260,6 +260,9 @@ func (s *Server) register(r grpc.ServiceRegistrar) {
 	s.registerBackend(r, &kvdv1.Revisions_ServiceDesc, func(b *Backend) any { return b.Revisions })
 	s.registerBackend(r, &kvdv1.Evictable_ServiceDesc, func(b *Backend) any { return b.Evictable })
 	s.registerBackend(r, &kvdv1.WriteBack_ServiceDesc, func(b *Backend) any { return b.WriteBack })
+	s.registerBackend(r, &kvdv1.ServerCopy_ServiceDesc, func(b *Backend) any {
+		return writeback.CopyService{Service: b.WriteBack}
+	})
 	s.registerBackend(r, &kvdv1.Ownership_ServiceDesc, func(b *Backend) any { return b.Ownership })
 	s.registerBackend(r, &kvdv1.Cleanup_ServiceDesc, func(b *Backend) any { return b.Cleanup })
 	s.registerBackend(r, &kvdv1.State_ServiceDesc, func(b *Backend) any { return b.State })

@@ -71,7 +71,8 @@
 //   - steplog.go: sharing log entries between the steps of small files.
 //   - freeze.go: making a queued value final.
 //   - task.go: late requests, which the origin applies after their sender has given up.
-//   - lookahead.go: inspecting the key of a delete while the previous delete is in flight.
+//   - lookahead.go: inspecting a key while the previous change is in flight.
+//   - awaitcopy.go: server-side copies, whose source another program may replace.
 //   - spans.go: recording which writes were concurrent.
 //   - conflict.go: objects that another program has changed.
 //   - precedence.go: objects that kvd has written without this cluster.

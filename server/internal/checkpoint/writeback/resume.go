@@ -44,6 +44,16 @@ func (t *task) resumeUpload() {
 		return
 	}
 	t.upload = origin.Upload{Key: t.key(), ID: c.UploadId}
+	if len(c.Stub) > 0 {
+		// Some origins copy an object as a single part. The parts may be all that is left of the value, so the
+		// upload does not count as resumed, and a refusal does not replace it.
+		t.parts = divideIntoParts(c.Size)[:len(c.PartTags)]
+		for i, tag := range c.PartTags {
+			t.parts[i].Tag = tag
+		}
+		t.sent.Store(c.Size)
+		return
+	}
 	t.resumed = true
 	t.parts = divideIntoParts(c.Size)
 	for i, tag := range c.PartTags {

@@ -18,7 +18,7 @@ var errSourceLost = errors.New("was changed or deleted outside kvd before the or
 
 // copyFromStub fills the task's multipart upload by having the origin copy one of its own objects.
 // It is used when a client has copied or renamed a value whose bytes only the origin has, so that
-// the queue holds a stub instead of data.
+// the queue holds a stub instead of data. It records all parts in one step (see awaitcopy.go).
 func (t *task) copyFromStub(ctx context.Context) error {
 	if t.parts != nil {
 		return nil
@@ -33,6 +33,13 @@ func (t *task) copyFromStub(ctx context.Context) error {
 		parts, err = t.relay(ctx, source, err)
 	}
 	if err != nil {
+		return err
+	}
+	step := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_SET_PARTS, UploadId: t.upload.ID}
+	for i, p := range parts {
+		step.Parts = append(step.Parts, &kvdv1.WriteBackOp_Part{Number: uint32(i + 1), Tag: p.Tag})
+	}
+	if err := t.commit(ctx, step); err != nil {
 		return err
 	}
 	t.parts = parts

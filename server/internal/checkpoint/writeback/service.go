@@ -57,6 +57,7 @@ type Shards interface {
 
 // Cache gives access to origins. readthrough.Service implements it.
 type Cache interface {
+	OpenOrigin(ns *kvdv1.NamespaceInfo) (*origin.Origin, error)
 	OpenForUploads(ns *kvdv1.NamespaceInfo, memory *origin.Memory) (*origin.Origin, error)
 	MarkID(url string) string
 	DescribeAtOwner(

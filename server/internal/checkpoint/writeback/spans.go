@@ -92,11 +92,10 @@ func (t *task) checkNew(ctx context.Context) error {
 
 // queuedWriteID returns the write ID of a key's newest change, or "" if it has none.
 func (u *uploader) queuedWriteID(key []byte) (string, error) {
-	changes, err := u.queue.ChangesOf(layout.WriteBackKey(u.scope.Namespace, key))
-	if err != nil || len(changes) == 0 {
+	newest, err := u.queue.LastChange(layout.WriteBackKey(u.scope.Namespace, key))
+	if newest == nil {
 		return "", err
 	}
-	newest := changes[len(changes)-1]
 	t := u.dispatcher.taskOf(newest)
 	return u.spans.writeID(newest, t != nil && t.isNew.Load()), nil
 }

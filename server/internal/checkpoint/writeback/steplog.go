@@ -184,6 +184,9 @@ func (t *task) commit(ctx context.Context, steps ...*kvdv1.WriteBackOp_Step) err
 func (t *task) finish(ctx context.Context, version string) error {
 	state := &kvdv1.OriginState{Version: []byte(version), Size: t.change.Size, ModifiedUnixMs: t.change.UnixMs}
 	t.uploadTimes.Put(t.change.Version, time.Now())
+	if version != "" {
+		t.uploadedIDs.Put(t.change.Version, t.spans.writeID(t.change, t.isNew.Load()))
+	}
 	step := &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_FINISH, Index: t.index, Origin: state}
 	committed := t.steps.postpone(step)
 	t.markUploaded()

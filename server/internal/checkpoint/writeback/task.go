@@ -65,6 +65,8 @@ type task struct {
 	originClock      *originClock
 	spans            *spanRecorder
 	uploadTimes      *gencache.Cache[uint64, time.Time]
+	uploadedIDs      *gencache.Cache[uint64, string]
+	abandoned        *gencache.Cache[uint64, bool]
 	serverSideCopies *semaphore.Weighted
 	sharedParts      chan struct{}
 	conditionWarning *rate.Sometimes
@@ -83,12 +85,13 @@ type task struct {
 	parts      []origin.Part      // the upload's parts; a part without a tag has not been sent yet
 	resumed    bool               // whether an earlier task has created the upload
 	alone      bool               // whether the cluster had only one node when the task began
-	inspection *origin.Inspection // made by inspectAhead, until the first attempt
+	inspection *origin.Inspection // made ahead (lookahead.go), until the first attempt
 
-	sent       atomic.Int64 // the number of bytes that the origin has received as parts
-	failure    atomic.Pointer[failure]
-	cannotCopy atomic.Bool // whether a server-side copy of the value has failed
-	isNew      atomic.Bool // whether checkNew has found that the origin lacks the key
+	sent        atomic.Int64 // the number of bytes that the origin has received as parts
+	failure     atomic.Pointer[failure]
+	isPreparing atomic.Bool // whether the task has begun to work on its parts
+	cannotCopy  atomic.Bool // whether a server-side copy of the value has failed
+	isNew       atomic.Bool // whether checkNew has found that the origin lacks the key
 	// unsettledUntil is when checkLateRequests expects to let the change proceed, or nil.
 	unsettledUntil atomic.Pointer[time.Time]
 }
@@ -187,6 +190,10 @@ func (t *task) retry(ctx context.Context, try func(context.Context) error) bool 
 		if t.mayGiveUp() {
 			return t.commit(ctx, &kvdv1.WriteBackOp_Step{Action: kvdv1.WriteBackOp_ACTION_DISCARD}) == nil
 		}
+		if t.isDispensable(err) && t.drop(ctx) == nil {
+			t.failure.Store(nil)
+			return true
+		}
 		permanent := errors.Is(err, errSourceLost) || isInvalidKey(err)
 		f := &failure{err: t.explain(err), began: began, permanent: permanent}
 		reason := f.err.GetDetail().GetReason()
@@ -266,10 +273,11 @@ func (t *task) explain(err error) *kvdv1.ItemError {
 // prepare uploads and assembles a value's parts, unless an earlier attempt has already completed the
 // multipart upload.
 func (t *task) prepare(ctx context.Context) error {
+	t.isPreparing.Store(true)
 	if version, err := t.completedVersion(ctx); version != "" || err != nil {
 		return err
 	}
-	if err := t.uploadParts(ctx); err != nil {
+	if err := t.inspectDuringCopy(ctx, t.uploadParts); err != nil {
 		return err
 	}
 	return t.checkUpload(t.origin.Assemble(ctx, t.upload, t.parts))
@@ -314,7 +322,7 @@ func (t *task) write() origin.Write {
 		Key:         t.key(),
 		ID:          id,
 		Source:      t.sourceName(),
-		CopiesParts: len(t.change.Stub) > 0 || (t.change.SourceIndex != 0 && !t.cannotCopy.Load()),
+		CopiesParts: len(t.change.Stub) > 0 || (t.isCopy() && !t.cannotCopy.Load()),
 		ContentType: attributes.ContentType,
 		Metadata:    t.metadata(),
 		Headers:     attributes.Headers,
@@ -343,15 +351,20 @@ func (t *task) sourceName() string {
 	return string(layout.WriteBackName(t.change.SourceKey))
 }
 
+// isCopy reports whether the origin may be able to copy the value from the object of another key.
+func (t *task) isCopy() bool {
+	c := t.change
+	return c.Size > 0 && (c.SourceIndex != 0 || (fsm.IsDetached(c.SourceKey) && len(c.ValueId) > 0))
+}
+
 // multipart reports whether the value is sent to the origin as a multipart upload. That is so even
 // for a value that fits in one part, if its data may be on another node. That node can send a part
 // directly and at once, whereas a plain put must come from the leader and wait for earlier writes.
 // A value of one part accepts that cost only to keep its hash (hashNeedsPut).
 func (t *task) multipart() bool {
 	c := t.change
-	isCopy := c.SourceIndex != 0 && c.Size > 0
 	switch {
-	case isCopy, c.Size > origin.PartSize(c.Size), c.UploadId != "":
+	case t.isCopy(), c.Size > origin.PartSize(c.Size), c.UploadId != "":
 		return true
 	case c.Attempts > 0:
 		// A single-request put of this value has already been sent, and may still take effect. The
@@ -372,7 +385,7 @@ func (t *task) uploadParts(ctx context.Context) error {
 	// A value that was copied from another key may be copied within the origin, and a semaphore
 	// limits how many such copies run at once. Other uploads need no semaphore, because
 	// Cluster.SendPart limits the parts in flight.
-	if t.change.SourceIndex != 0 {
+	if t.isCopy() {
 		weight := min(1+t.change.Size/origin.PartSize(t.change.Size), maxCopyWeight)
 		if err := t.serverSideCopies.Acquire(ctx, weight); err != nil {
 			return err
@@ -387,12 +400,11 @@ func (t *task) uploadParts(ctx context.Context) error {
 	if len(t.change.Stub) > 0 {
 		return t.checkUpload(t.copyFromStub(ctx))
 	}
-	source, err := t.queue.OriginState(t.change.SourceKey)
+	source, err := t.queue.UploadedSource(t.change)
 	if err != nil {
 		return err
 	}
-	if t.parts == nil && !t.cannotCopy.Load() && len(source.GetVersion()) > 0 &&
-		source.GetIndex() == t.change.SourceIndex {
+	if t.parts == nil && !t.cannotCopy.Load() && source != nil {
 		return t.copyParts(ctx, source)
 	}
 	return t.checkUpload(t.sendParts(ctx))

@@ -161,6 +161,10 @@ type uploader struct {
 	// the queue. A record that was dirty so recently can be confirmed without a lookup
 	// (confirm.go).
 	uploadTimes *gencache.Cache[uint64, time.Time]
+	// uploadedIDs maps the same versions to the write IDs of their objects.
+	uploadedIDs *gencache.Cache[uint64, string]
+	// abandoned has the log indexes of the stubs on which no client relies (awaitcopy.go).
+	abandoned *gencache.Cache[uint64, bool]
 }
 
 // A pause is a request to stop the tasks of some changes, call work, and start them again.
@@ -181,6 +185,8 @@ func newUploader(cfg uploaderConfig) *uploader {
 		sharedParts:      make(chan struct{}, maxSharedParts),
 		pauses:           make(chan pause),
 		uploadTimes:      gencache.New[uint64, time.Time](recentUploads, nil),
+		uploadedIDs:      gencache.New[uint64, string](recentUploads, nil),
+		abandoned:        gencache.New[uint64, bool](recentUploads, nil),
 	}
 	u.dispatcher = newDispatcher(u.queue, u.newTask)
 	return u
@@ -269,6 +275,8 @@ func (u *uploader) newTask(c *kvdv1.Change, turn *turn) *task {
 		originClock:      u.originClock,
 		spans:            u.spans,
 		uploadTimes:      u.uploadTimes,
+		uploadedIDs:      u.uploadedIDs,
+		abandoned:        u.abandoned,
 		conditionWarning: &u.conditionWarning,
 		turn:             turn,
 		queue:            u.queue,

@@ -222,14 +222,51 @@ func (q Queue) PiecesFrom(c *kvdv1.Change, offset int64) ([]*kvdv1.Piece, error)
 // OriginCanCopy reports whether c is a copy of another key whose value is already in the origin, so
 // that the origin can copy the object instead of receiving an upload.
 func (q Queue) OriginCanCopy(c *kvdv1.Change) (bool, error) {
-	if c.SourceIndex == 0 {
-		return false, nil
+	source, err := q.UploadedSource(c)
+	return source != nil, err
+}
+
+// UploadedSource returns the origin's object of the key that c was copied from, or nil unless that object has the
+// value of c.
+func (q Queue) UploadedSource(c *kvdv1.Change) (*kvdv1.OriginState, error) {
+	key := c.SourceKey
+	version := c.SourceIndex
+	if IsDetached(key) && len(c.ValueId) > 0 {
+		key = layout.WriteBackKey(q.namespace, layout.WriteBackName(key))
+		var err error
+		if version, err = q.versionIfEqual(key, c); err != nil {
+			return nil, err
+		}
 	}
-	source, err := q.OriginState(c.SourceKey)
+	if version == 0 {
+		return nil, nil
+	}
+	source, err := q.OriginState(key)
+	if len(source.GetVersion()) == 0 || source.GetIndex() != version {
+		return nil, err
+	}
+	return source, nil
+}
+
+// versionIfEqual returns the version of a key if it has the same large value as c, and otherwise zero.
+func (q Queue) versionIfEqual(key []byte, c *kvdv1.Change) (uint64, error) {
+	v, _, _, err := statWithManifest(q.shard.Store, q.namespace, key)
+	theirs, ok := manifestOf(v)
+	if !ok {
+		return 0, err
+	}
+	data, err := q.Data(c)
+	if errors.Is(err, ErrValueLost) {
+		return 0, nil
+	}
 	if err != nil {
-		return false, err
+		return 0, err
 	}
-	return len(source.GetVersion()) > 0 && source.GetIndex() == c.SourceIndex, nil
+	ours, err := decodeManifest(data)
+	if err != nil || ours.ETag() != theirs.ETag() {
+		return 0, err
+	}
+	return v.Version, nil
 }
 
 // ignoreValueLost returns its arguments, but turns ErrValueLost into an empty result. A scan of the
@@ -262,6 +299,9 @@ func (q Queue) ChangesOf(key []byte) (changes []*kvdv1.Change, err error) {
 	})
 	return changes, err
 }
+
+// LastChange returns the newest change of a key, or nil.
+func (q Queue) LastChange(key []byte) (*kvdv1.Change, error) { return q.lastChange(q.shard.Store, key) }
 
 // changesOf returns a key's changes, oldest first. It follows the key's list, which starts in its
 // auxKeyChanges record and continues through Change.Next.

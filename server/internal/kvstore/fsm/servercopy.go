@@ -38,7 +38,16 @@ import (
 //     waiting for a server-side copy, the object that the source's stub names. Every stub thus
 //     names an object that the origin has.
 //  2. No later change of the source key reaches the origin before the server-side copy, because it
-//     would destroy the only object with the bytes. Package writeback enforces this order.
+//     would destroy the object that the copy's readers need. Package writeback enforces this order,
+//     and protects the copy from other programs.
+
+// Detach returns a source key that has the same name as key, but belongs to no namespace. It has no record and no
+// changes, so a copy treats it like the object of another program: neither waits for the other's job, and
+// they are not rolled back together.
+func Detach(key []byte) []byte { return layout.WriteBackKey(0, layout.WriteBackName(key)) }
+
+// IsDetached reports whether key is a result of Detach.
+func IsDetached(key []byte) bool { return bytes.HasPrefix(key, layout.WriteBackKey(0, nil)) }
 
 // putFromSource applies a put that copies op's source key, whose bytes only the origin has. If the
 // source is the destination itself, the put only sets the modification time and uploads nothing.

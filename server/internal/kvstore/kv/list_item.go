@@ -68,7 +68,7 @@ func (m *itemMaker) keyItem(c *cursor) (*kvdv1.ListResponse_Item, error) {
 		item.Etag = cmp.Or(attributes.ETag, manifest.ETag())
 	} else {
 		item.Size = uint64(size)
-		item.Etag = layout.ETag(v.Digest)
+		item.Etag = cmp.Or(attributes.ETag, layout.ETag(v.Digest))
 		item.Value = v.Data
 	}
 	if !layout.IsWriteBackKey(item.Key) {

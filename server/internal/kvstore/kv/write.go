@@ -134,7 +134,8 @@ func (s *Service) checkPut(
 	if layout.IsWriteBackKey(op.GetKey()) {
 		op.LastRollback = req.GetTimeline().GetLastRollback()
 		op.Gateway = req.GetTimeline().GetGateway()
-		change := &kvdv1.Change{Key: req.GetKey(), Directory: req.GetDirectory(), SourceKey: req.GetSourceKey()}
+		op.SourceKey = sourceKeyOf(req)
+		change := &kvdv1.Change{Key: req.GetKey(), Directory: req.GetDirectory(), SourceKey: op.GetSourceKey()}
 		if err := s.checkLosses(ns, req.GetTimeline(), change); err != nil {
 			return nil, nil, err
 		}
@@ -148,7 +149,6 @@ func (s *Service) checkPut(
 		op.Generation = s.cfg.Permits.Generation()
 		op.Arrival = limitArrival(s.arrival(op.GetKey()), req.GetOrderedAfter())
 		op.Directory = req.GetDirectory()
-		op.SourceKey = req.GetSourceKey()
 		op.Log = req.GetLog()
 		if !req.GetOrderedByCommit() {
 			op.Opened = s.opened(op)
@@ -178,7 +178,9 @@ func (s *Service) newPutOp(p auth.Principal, ns *kvdv1.NamespaceInfo, req *kvdv1
 	if err != nil {
 		return nil, err
 	}
-	if attributes.ETag != "" {
+	// The ETag of an origin's object is not derived from the value, so a copy has to pass it on.
+	isCopy := layout.IsWriteBackKey(req.GetKey()) && layout.IsWriteBackKey(req.GetSourceKey())
+	if attributes.ETag != "" && !isCopy {
 		return nil, rpcerr.Invalid("a put cannot set the ETag, which is derived from the value")
 	}
 	op := &kvdv1.PutOp{

@@ -151,6 +151,16 @@ func checkDirectory(directory, key []byte) error {
 	return nil
 }
 
+// sourceKeyOf returns the PutOp.SourceKey of a put of a write-back key. A copy can be ordered with the changes of
+// its source only if the writer's directory contains both, so any other source is detached.
+func sourceKeyOf(req *kvdv1.PutRequest) []byte {
+	key := req.GetSourceKey()
+	if layout.IsWriteBackKey(key) && !layout.NameHasPrefix(layout.WriteBackName(key), req.GetDirectory()) {
+		return fsm.Detach(key)
+	}
+	return key
+}
+
 // checkLinks refuses a change of a write-back key that a symbolic link in the origin forbids, because
 // the change would block all later uploads.
 func (s *Service) checkLinks(ctx context.Context, ns *kvdv1.NamespaceInfo, key []byte, kind origin.ChangeKind) error {
@@ -203,12 +213,6 @@ func checkWriteBackSize(ns *kvdv1.NamespaceInfo, size int64) error {
 func (s *Service) checkWriteBackPut(ns *kvdv1.NamespaceInfo, op *kvdv1.PutOp) error {
 	if err := s.checkNewObject(ns, op.GetKey(), op.GetAttributes()); err != nil {
 		return err
-	}
-	// A copy is ordered with the changes of its source only if their directories overlap.
-	if layout.IsWriteBackKey(op.GetSourceKey()) {
-		if err := checkDirectory(op.GetDirectory(), op.GetSourceKey()); err != nil {
-			return err
-		}
 	}
 	switch {
 	case op.GetExpiresUnixMs() != 0:
@@ -267,10 +271,10 @@ func checkInPieces(m layout.Manifest) error {
 //
 // If the value is copied from another key, its pieces need not be available.
 // Either the origin has that key's value and can copy it itself, or the upload queue is already
-// waiting for the same pieces.
+// waiting for the same pieces. That does not hold for a detached source, which another job may delete.
 func (s *Service) checkCopies(op *kvdv1.PutOp, m layout.Manifest) error {
 	key := op.GetKey()
-	isCopy := len(op.GetSourceKey()) > 0
+	isCopy := len(op.GetSourceKey()) > 0 && !fsm.IsDetached(op.GetSourceKey())
 	if !m.ID.InPieces() || chaos.Broken(chaos.CommitUncovered) {
 		return nil
 	}

@@ -1,0 +1,251 @@
+package object
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/conn"
+	"github.com/kvd-io/kvd/internal/sdk/read"
+	"github.com/kvd-io/kvd/storage/layout"
+)
+
+// # Copying through a cluster
+//
+// A copy that has returned no longer depends on its source. It gets its bytes in one of three ways:
+//
+//   - It shares the chunks of a large value that the cluster has.
+//   - It has the origin copy a large object that only the origin has, and waits for that. awaitcopy.go in
+//     package writeback has the protocol.
+//   - The client reads and writes the bytes. That is fastest for a small value, and also the remedy if
+//     another way fails.
+//
+// A source outside the directory that the copy declares may belong to another job. The leader does not order
+// the copy with that job's changes, so the first two ways need a source that the origin already has.
+
+// maxCopyDelay is how long a server-side copy may wait for other changes before the client sends the bytes.
+const maxCopyDelay = 2 * time.Second
+
+// openSource opens the source of a copy. Unlike Namespace.Open, it does not prefetch an origin's
+// object, because a server-side copy may make the bytes unnecessary. For a touch, it does not fetch
+// a small value either, so the caller may use only the Reader's description of the value.
+func (clusterDestination) openSource(ctx context.Context, c *copyCall) (*Reader, error) {
+	f, isLive := c.ns.finder.(*liveFinder)
+	if !isLive {
+		return c.ns.Open(ctx, c.src, read.Linearizable)
+	}
+	if c.touches() {
+		o, err := c.ns.Lookup(ctx, c.src, read.Options{Consistency: read.Linearizable, Attributes: true, OmitValue: true})
+		if err != nil {
+			return nil, err
+		}
+		info, err := c.ns.describe(ctx, &o, read.Linearizable)
+		if err != nil {
+			return nil, err
+		}
+		return c.ns.newReader(ctx, o, info), nil
+	}
+	r, err := c.ns.openWith(ctx, f.withoutReading(), c.src, read.Linearizable)
+	// A cached listing is good enough for the version that the caller has named, and for an object about which
+	// the origin will be asked anyway.
+	if err != nil || f.ages.listing == 0 || r.object.InOrigin() || r.info.Version == c.opts.IfSourceVersion {
+		return r, err
+	}
+	_ = r.Close() // never fails
+	return c.ns.openWith(ctx, f.uncached().withoutReading(), c.src, read.Linearizable)
+}
+
+func (clusterDestination) copy(ctx context.Context, c *copyCall, r *Reader) (Info, error) {
+	if c.touches() {
+		return c.writeWithoutBytes(ctx, c.newPut(r.info), r)
+	}
+	if !r.object.InOrigin() {
+		return c.copyFromCluster(ctx, r)
+	}
+	// If OriginKey is set, the source is itself a server-side copy that is still queued. The object
+	// behind it was checked when that copy was written, so the origin is not asked again.
+	from := r.info
+	isCurrent := true
+	if r.object.Manifest.OriginKey == "" {
+		var err error
+		from, isCurrent, err = r.askOrigin(ctx)
+		if err != nil {
+			return Info{}, err
+		}
+	}
+	p := c.newPut(from)
+	if isCurrent && c.originCanCopy(r, from) {
+		to, err := c.copyInOrigin(ctx, p, r)
+		// An older leader refuses a source outside the declared directory.
+		if !errors.Is(err, kvd.ErrInvalid) || !c.crossesDirectories() {
+			return to, err
+		}
+	}
+	return c.writeBytes(ctx, p, r)
+}
+
+// copyFromCluster copies a value whose bytes the cluster has.
+func (c *copyCall) copyFromCluster(ctx context.Context, r *Reader) (Info, error) {
+	p := c.newPut(r.info)
+	if !c.crossesDirectories() {
+		return c.write(ctx, p, r, (*Writer).CopyRange)
+	}
+	if !r.info.Dirty && r.manifest() != nil {
+		// The nodes may have lost the chunks of an uploaded value, which can still be read from the origin.
+		if to, err := c.write(ctx, p, r, (*Writer).CopyRange); !errors.Is(err, kvd.ErrValueLost) {
+			return to, err
+		}
+	}
+	p.sourceKey = nil
+	return c.writeBytes(ctx, p, r)
+}
+
+func (c *copyCall) writeBytes(ctx context.Context, p put, r *Reader) (Info, error) {
+	return c.write(ctx, p, r, (*Writer).moveRange)
+}
+
+// write stores the value that r reads.
+func (c *copyCall) write(
+	ctx context.Context, p put, r *Reader, transfer func(w *Writer, r *Reader, off, n int64) error,
+) (Info, error) {
+	// The ETag of an origin's object cannot be derived from its bytes, so copies pass it on.
+	source, _ := layout.DecodeAttributes([]byte(r.object.Attributes)) // validated before they were stored
+	if c.ns.WritesBack() && p.sourceKey != nil && (r.object.InOrigin() || source.ETag != "") {
+		p.Attributes.ETag = r.info.ETag
+	}
+	w, err := c.ns.create(ctx, p)
+	if err != nil {
+		return Info{}, err
+	}
+	_ = transfer(w, r, 0, r.Size()) // Close returns any error
+	if err := w.Close(); err != nil {
+		return Info{}, err
+	}
+	if etag := w.put.Attributes.ETag; etag != "" {
+		w.info.ETag = etag
+	}
+	return w.info, nil
+}
+
+// archives are the storage classes whose objects must be restored before they can be copied.
+var archives = []string{"GLACIER", "DEEP_ARCHIVE"}
+
+// originCanCopy reports whether a server-side copy is the way to copy an object that only the origin has. In case
+// of doubt it is not. If the source is unreadable, the client's own read then fails the call, and nothing is queued.
+func (c *copyCall) originCanCopy(r *Reader, from Info) bool {
+	ns := c.ns.Info()
+	containsSource := func(url string) bool { return strings.HasPrefix(ns.Origin+string(c.src), url) }
+	switch {
+	case from.Size <= int64(c.ns.inlineLimit()), bytes.HasSuffix(c.dst, []byte("/")):
+		return false
+	case slices.Contains(archives, from.Headers[layout.StorageClass]), slices.ContainsFunc(ns.NestedURLs, containsSource):
+		return false
+	case c.ontoItself():
+		// Until a server-side copy is made, its readers read the source object, which this one would overwrite.
+		return false
+	}
+	// The copy of another job's object gets that object's ETag, which must also be the ETag of its key.
+	return !c.crossesDirectories() || r.object.LacksAttributes()
+}
+
+// copyInOrigin queues a server-side copy, and returns once that no longer depends on the source.
+func (c *copyCall) copyInOrigin(ctx context.Context, p put, r *Reader) (Info, error) {
+	stub, err := c.writeWithoutBytes(ctx, p, r)
+	if err != nil {
+		return Info{}, err
+	}
+	req := &kvdv1.ServerCopyRequest{NamespaceId: c.ns.Info().ID, Version: stub.Version}
+	copied, err := c.ns.awaitCopy(ctx, req)
+	if copied {
+		return stub, nil
+	}
+	defer c.ns.abandonCopy(ctx, req)
+	if err != nil {
+		return Info{}, unfinishedCopy(err)
+	}
+	// The stub has met the caller's conditions, and its replacement must not undo a later write.
+	p.IfAbsent = false
+	p.IfVersion = stub.Version
+	p.InOrigin = false
+	p.Reservation = nil
+	to, err := c.writeBytes(ctx, p, r)
+	switch {
+	case errors.Is(err, kvd.ErrConflict):
+		return stub, nil
+	case err != nil:
+		return Info{}, unfinishedCopy(err)
+	}
+	return to, nil
+}
+
+// unfinishedCopy returns the error of a call that has queued a server-side copy. It does not wrap the cause, which
+// may claim that nothing was written.
+func unfinishedCopy(cause error) error {
+	err := fmt.Errorf("%w: the bucket has not copied the source (%v); try again", kvd.ErrOutcomeUnknown, cause)
+	return conn.WithContextError(err, cause)
+}
+
+// awaitCopy waits for as long as the origin is working on a server-side copy, and reports whether it has the bytes.
+func (ns *Namespace) awaitCopy(ctx context.Context, req *kvdv1.ServerCopyRequest) (copied bool, err error) {
+	for progressed := time.Now(); time.Since(progressed) < maxCopyDelay; {
+		var resp *kvdv1.AwaitServerCopyResponse
+		err := ns.callCopier(ctx, func(ctx context.Context, copier kvdv1.ServerCopyClient) (err error) {
+			resp, err = copier.Await(ctx, req)
+			return err
+		})
+		switch {
+		case errors.Is(err, kvd.ErrIncompatible): // an older leader cannot tell, and would not drop a replaced stub
+			return true, nil
+		case err != nil:
+			return false, err
+		case resp.GetState() == kvdv1.AwaitServerCopyResponse_STATE_COPIED:
+			return true, nil
+		case resp.GetState() == kvdv1.AwaitServerCopyResponse_STATE_FAILING:
+			return false, nil
+		case resp.GetState() == kvdv1.AwaitServerCopyResponse_STATE_COPYING:
+			progressed = time.Now()
+		}
+	}
+	return false, nil
+}
+
+// abandonCopy lets the leader drop a server-side copy if its source is gone. If the leader does not hear of that,
+// it reports such a copy to the operator instead, so an error is ignored.
+func (ns *Namespace) abandonCopy(ctx context.Context, req *kvdv1.ServerCopyRequest) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
+	defer cancel()
+	_ = ns.callCopier(ctx, func(ctx context.Context, copier kvdv1.ServerCopyClient) error {
+		_, err := copier.Abandon(ctx, req)
+		return err
+	})
+}
+
+func (ns *Namespace) callCopier(ctx context.Context, rpc func(context.Context, kvdv1.ServerCopyClient) error) error {
+	_, shard := ns.Info().HashKey(layout.WatermarkKey(ns.Info().ID))
+	return ns.layers.Cluster.CallLeader(ctx, "wait for the copy", shard, func(ctx context.Context, r *conn.Remote) error {
+		return rpc(ctx, r.ServerCopy)
+	})
+}
+
+// writeWithoutBytes sends a put that takes its value from the source's record or object.
+func (c *copyCall) writeWithoutBytes(ctx context.Context, p put, r *Reader) (to Info, err error) {
+	if err := p.check(); err != nil {
+		return Info{}, err
+	}
+	p.source = &kvdv1.CopySource{Version: r.info.Version, Size: r.info.Size}
+	if r.object.InOrigin() {
+		p.source.OriginVersion = []byte(r.object.Manifest.OriginVersion)
+	}
+	if c.crossesDirectories() && !c.touches() { // the leader ignores the record of such a source
+		p.source.Version = r.object.Manifest.ObjectVersion()
+	}
+	to = Info{Size: r.info.Size, ETag: r.info.ETag, Digest: r.info.Digest, Dirty: r.info.Dirty || !c.ontoItself()}
+	to.Version, err = c.ns.commit(ctx, &p, nil, nil)
+	return to, err
+}
