@@ -31,9 +31,14 @@ type overlayItem struct {
 
 // readOverlay returns the first of the records that q selects, up to the given number. It ignores q.Limit.
 func (f *liveFinder) readOverlay(ctx context.Context, q Query, limit uint32) (overlay, error) {
-	req := q.request(f.cluster.Namespace().ID)
-	req.Prefix = f.cluster.Namespace().StoredKey(q.Prefix)
-	req.StartAfter = f.cluster.Namespace().StoredKey(q.StartAfter)
+	return f.readOverlayOf(ctx, f.cluster.Namespace().ID, q, limit)
+}
+
+// readOverlayOf is like readOverlay for the namespace with the given ID.
+func (f *liveFinder) readOverlayOf(ctx context.Context, namespace uint32, q Query, limit uint32) (overlay, error) {
+	req := q.request(namespace)
+	req.Prefix = layout.WriteBackKey(namespace, q.Prefix)
+	req.StartAfter = layout.WriteBackKey(namespace, q.StartAfter)
 	req.Limit = limit
 	_, shard := f.cluster.Namespace().HashKey(req.Prefix)
 	req.Shards = []uint32{shard.ID}
@@ -63,14 +68,23 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 	if listed := f.immutable.listed(ctx); listed != nil {
 		return listed.list(ctx, q, yield)
 	}
-	start := f.origin.horizon.now().sent
-	if !q.Began.IsZero() {
-		start -= instant(time.Since(q.Began))
-	}
 	// Directory markers are listed for callers that browse with a delimiter, and for writers, which
 	// must find them to move or remove a directory. A reader's recursive listing omits them, since
 	// they are not samples of a dataset.
 	q.markers = len(q.Delimiter) > 0 || f.cluster.Namespace().WritesBack
+	external := &externalMerger{finder: f, query: q, yield: yield}
+	if err := f.listInto(ctx, q, external); err != nil {
+		return err
+	}
+	external.finish()
+	return nil
+}
+
+func (f *liveFinder) listInto(ctx context.Context, q Query, external *externalMerger) error {
+	start := f.origin.horizon.now().sent
+	if !q.Began.IsZero() {
+		start -= instant(time.Since(q.Began))
+	}
 	isWritten := func(written dirset.Set) bool { return written.Overlaps(string(q.Prefix)) }
 	head, err := f.unwrittenHead(ctx, q.consistency(), isWritten)
 	if err != nil {
@@ -78,13 +92,13 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 	}
 	if head != nil {
 		rules := f.freshness(head, start).continuing(q)
-		if err := f.awaitExternal(ctx, &rules, string(q.Prefix)); err != nil {
+		if err := external.await(ctx, &rules); err != nil {
 			return err
 		}
-		return f.origin.list(ctx, rules, q, yield)
+		return f.origin.list(ctx, rules, q, external.pass)
 	}
 	q.Consistency = forRecords(q.Consistency)
-	m := merger{finder: f, query: q, batchSize: q.pageSize(), yield: yield, uploading: map[string]bool{}}
+	m := merger{finder: f, query: q, batchSize: q.pageSize(), yield: external.pass, uploading: map[string]bool{}}
 	for !m.done {
 		// The caller's limit is ignored. A small page might hold only tombstones and yield nothing, and
 		// each further page of records starts a new listing of the origin.
@@ -97,7 +111,7 @@ func (f *liveFinder) list(ctx context.Context, q Query, yield func([]Item) bool)
 			return err
 		}
 		rules := f.freshness(head, start).continuing(q)
-		if err := f.awaitExternal(ctx, &rules, string(q.Prefix)); err != nil {
+		if err := external.await(ctx, &rules); err != nil {
 			return err
 		}
 		if err := m.merge(ctx, rules); err != nil {

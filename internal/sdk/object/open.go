@@ -3,7 +3,9 @@ package object
 import (
 	"bytes"
 	"context"
+	"errors"
 
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 )
 
@@ -36,6 +38,19 @@ func (ns *Namespace) Open(ctx context.Context, key []byte, consistency read.Cons
 	}
 	if f.origin.mayBeGone(&r.object, start) && !r.stream.Preload() {
 		_ = r.Close() // never fails
+		r, err = ns.openWith(ctx, f.uncached(), key, consistency)
+		if err != nil {
+			return nil, err
+		}
+	}
+	opened, _ := f.origin.opened.Get(string(key))
+	for range maxLoads {
+		isNew := r.object.InOrigin() && r.object.Version != opened
+		// The first read reports any other error.
+		if !isNew || !errors.Is(ns.load(ctx, r.object), kvd.ErrChanged) {
+			break
+		}
+		_ = r.Close()
 		r, err = ns.openWith(ctx, f.uncached(), key, consistency)
 		if err != nil {
 			return nil, err
