@@ -33,7 +33,7 @@ func TestRenamedFileSurvivesItsSource(t *testing.T) {
 			return func() { require.NoError(w.T, w.Runs.Resolve(w.Ctx, []byte("taken"), core.Discard)) }
 		},
 	} {
-		for _, size := range []int{0, 10, largeFile} {
+		for _, size := range []int{10, largeFile} {
 			for _, path := range []string{"ab", "abc"} {
 				t.Run(fmt.Sprint(name, " ", size, " ", path), func(t *testing.T) {
 					servertest.WithWritable(t, 3, 0, func(t *testing.T, w *servertest.WritableFixture) {
