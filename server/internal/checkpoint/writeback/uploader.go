@@ -313,7 +313,7 @@ func (u *uploader) expedite(prefix string, through uint64) {
 func (u *uploader) overwrite(ctx context.Context, index uint64) error {
 	if slices.Contains(u.lostIndexes(), index) {
 		return rpcerr.Invalid("overwriting cannot help, because the change has lost its data; " +
-			"use --rollback, or --discard if the later changes may reach the origin without it")
+			"use --rollback, or --discard --proceed if the later changes may reach the origin without it")
 	}
 	tasks := u.currentTasks()
 	i := slices.IndexFunc(tasks, func(t *task) bool { return t.index == index })
