@@ -87,7 +87,7 @@ class Job:
     def _wait_for_collectives(self) -> None:
         """Wait for the collectives that NCCL has queued on the caller's stream."""
         for group in self.group, self._peers:
-            if group and _NCCL in dist.get_backend_config(group) and torch.cuda.is_initialized():
+            if group and _NCCL in dist.get_backend_config(group) and _has_used_cuda():
                 torch.cuda.current_stream(_gpu_of(group)).synchronize()
 
     def epoch_check(self) -> EpochCheck:
@@ -125,6 +125,10 @@ class Job:
                     )
 
 
+def _has_used_cuda() -> bool:
+    return bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
+
+
 def _gpu_of(group: dist.ProcessGroup) -> int:
     """Return the GPU with which this rank takes part in a group.
 
@@ -133,7 +137,7 @@ def _gpu_of(group: dist.ProcessGroup) -> int:
     if group.bound_device_id is not None:
         return group.bound_device_id.index
     count = torch.cuda.device_count()
-    if not torch.cuda.is_initialized():
+    if not _has_used_cuda():
         return int(os.environ.get("LOCAL_RANK", dist.get_rank())) % count
     in_use = (gpu for gpu in range(count) if torch._C._cuda_hasPrimaryContext(gpu))
     return torch.cuda.current_device() or next(in_use, 0)
