@@ -10,8 +10,9 @@ import (
 // Ignored conditions
 //
 // Some buckets accept the condition of a request and ignore it, for some kinds of request. No
-// response shows that. So before the first write of each kind that relies on its condition, an
-// Origin tries to change a hidden object under conditions that do not hold.
+// response shows that. So before the first write that relies on a condition, an Origin tries to
+// change a hidden object although that condition does not hold. Each condition has its own verdict,
+// because many services gained If-None-Match long before If-Match.
 
 // falseVersion is well formed in every bucket, but no object has it.
 const falseVersion = "1"
@@ -27,6 +28,26 @@ const (
 
 func (k changeKind) String() string { return [...]string{"a put", "a multipart upload", "a delete"}[k] }
 
+// A condition is what a kind of request requires of its key.
+type condition struct {
+	kind    changeKind
+	creates bool // the key must be absent, instead of having a certain version
+}
+
+func (c condition) String() string {
+	if c.creates {
+		return fmt.Sprintf("If-None-Match on %v", c.kind)
+	}
+	return fmt.Sprintf("If-Match on %v", c.kind)
+}
+
+// conditionOf returns the condition on which a write relies. If Approve decides what the write may
+// replace, only ProbablyNew shows in advance that the key must be absent.
+func conditionOf(kind changeKind, w Write) condition {
+	expectsAbsent := w.ProbablyNew || (w.Approve == nil && w.Replaces == "")
+	return condition{kind: kind, creates: expectsAbsent && kind != deleteChange}
+}
+
 // checkEnforced returns [ErrNotAtomic] if w requires a condition that the bucket would not enforce.
 // An append that completes an upload goes ahead, but is told through [Write.ConditionDropped].
 // So does a delete, because moves end with one, and few services enforce its condition.
@@ -35,48 +56,78 @@ func (o *Origin) checkEnforced(ctx context.Context, kind changeKind, w Write) er
 	if !relies || o.location.Bucket == "" || IsHidden(w.Key) {
 		return nil
 	}
-	enforced, err := o.enforces(ctx, kind, dirPrefix(w.Key))
+	c := conditionOf(kind, w)
+	enforced, err := o.enforces(ctx, c, dirPrefix(w.Key))
 	switch {
 	case err != nil:
 		return fmt.Errorf("test whether the store enforces conditions: %w", err)
 	case enforced:
 	case w.RequireCondition && kind != deleteChange:
-		return fmt.Errorf("%w: it does not enforce that of %v; omit the condition, or use a cluster", ErrNotAtomic, kind)
+		return fmt.Errorf("%w: it does not enforce %v; omit the condition, or use a cluster", ErrNotAtomic, c)
 	case w.ConditionDropped != nil:
 		w.ConditionDropped()
 	}
 	return nil
 }
 
-// enforces reports whether the bucket enforces the conditions of a kind of change. If that is not
-// known yet, it finds out in dir, where the caller may write. Concurrent first calls each do so.
-func (o *Origin) enforces(ctx context.Context, kind changeKind, dir string) (bool, error) {
-	if enforced, ok := o.enforced.Load(kind); ok {
-		return enforced.(bool), nil
+// enforces reports whether the bucket enforces a condition. If that is not known yet, it finds out
+// in dir, where the caller may write. Concurrent first calls each do so.
+func (o *Origin) enforces(ctx context.Context, c condition, dir string) (enforced bool, err error) {
+	if known, ok := o.enforced.Load(c); ok {
+		return known.(bool), nil
 	}
-	probe := Write{Key: dir + NewTempKey(), ID: rand.Text(), Approve: func(Object, string) error { return nil }}
+	err = o.withScratchObject(ctx, dir, func(key string) (err error) {
+		enforced, err = o.testCondition(ctx, c, key)
+		return err
+	})
+	if err == nil {
+		o.enforced.Store(c, enforced)
+	}
+	return enforced, err
+}
+
+// withScratchObject calls f with the key of a hidden object in dir, which f may change freely.
+func (o *Origin) withScratchObject(ctx context.Context, dir string, f func(key string) error) error {
+	probe := replaceAnything(dir + NewTempKey())
 	mayDelete, err := o.mayDelete(ctx, probe.Key)
 	if err != nil {
-		return false, err
+		return err
 	}
 	if mayDelete {
-		defer func() { _ = o.delete(ctx, probe) }() // a probe that remains is hidden and empty
+		defer func() { _ = o.delete(ctx, probe) }() // a probe that remains is hidden and small
 		_, err = o.put(ctx, probe, InMemory())
 	} else {
 		probe.Key = dir + markKey(probeMarkID)
 		err = o.putMark(ctx, dir, probeMarkID)
 	}
 	if err != nil {
-		return false, err
+		return err
 	}
-	enforced, err := o.refusesChange(ctx, kind, probe.Key, falseVersion)
-	if enforced && kind != deleteChange {
-		enforced, err = o.refusesChange(ctx, kind, probe.Key, "")
+	return f(probe.Key)
+}
+
+func replaceAnything(key string) Write {
+	return Write{Key: key, ID: rand.Text(), Approve: func(Object, string) error { return nil }}
+}
+
+// testCondition reports whether the bucket enforces a condition for a hidden object that exists.
+func (o *Origin) testCondition(ctx context.Context, c condition, key string) (bool, error) {
+	if c.creates {
+		return o.refusesChange(ctx, c.kind, key, "")
 	}
-	if err == nil {
-		o.enforced.Store(kind, enforced)
+	refused, err := o.refusesChange(ctx, c.kind, key, falseVersion)
+	if !refused || c.kind != putChange {
+		return refused, err
 	}
-	return enforced, err
+	// The service may refuse every If-Match. Other writes find that out from their own request, but
+	// a lease would be granted long before its first renewal.
+	w := replaceAnything(key)
+	w.RequireCondition = true
+	_, err = o.put(ctx, w, InMemory([]byte(markContents)))
+	if errors.Is(err, ErrNotAtomic) {
+		return false, nil
+	}
+	return err == nil, err
 }
 
 // refusesChange reports whether the bucket refuses to change a hidden object because it does not

@@ -26,14 +26,24 @@ func LeaseKey(key string) string {
 
 func IsLease(key string) bool { return strings.HasPrefix(key[len(dirPrefix(key)):], leasePrefix) }
 
-// CheckAtomicPuts returns [ErrNotAtomic] if a bucket ignores the conditions of puts. It may write a test object
-// beside key.
+// CheckAtomicPuts returns [ErrNotAtomic] unless a bucket enforces both conditions of a put. A lease object is
+// created under one, and renewed and revoked under the other. CheckAtomicPuts may write test objects beside key.
 func (o *Origin) CheckAtomicPuts(ctx context.Context, key string) error {
-	enforced, err := o.enforces(ctx, putChange, dirPrefix(key))
-	if err == nil && !enforced {
-		return fmt.Errorf("%w: it ignores the condition of a put", ErrNotAtomic)
+	for _, c := range []condition{{kind: putChange, creates: true}, {kind: putChange}} {
+		enforced, err := o.enforces(ctx, c, dirPrefix(key))
+		if err != nil {
+			return err
+		}
+		if !enforced {
+			return fmt.Errorf("%w: it does not enforce %v", ErrNotAtomic, c)
+		}
 	}
-	return err
+	return nil
+}
+
+// CheckWritableBeside verifies that a hidden object can be written in the directory of key.
+func (o *Origin) CheckWritableBeside(ctx context.Context, key string) error {
+	return o.withScratchObject(ctx, dirPrefix(key), func(string) error { return nil })
 }
 
 // ListLeases returns the lease objects whose keys have the given prefix, except for released ones.

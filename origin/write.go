@@ -57,7 +57,8 @@ type Write struct {
 	// exist then fails with [ErrNotAtomic].
 	Exclusive bool
 	// RequireCondition means that the user has asked for the condition. If a bucket rejects or
-	// ignores it, the write fails with [ErrNotAtomic]. See checkEnforced for deletes.
+	// ignores it, the write fails with [ErrNotAtomic]. See checkEnforced for deletes. If Approve accepts
+	// only an absent key, set ProbablyNew too.
 	RequireCondition bool
 	// Unconditional is set by the Origin if it may not find out what the key has. A bucket's driver then
 	// ignores Replaces.

@@ -159,6 +159,11 @@ func testConditions(t *testing.T, f fixture) {
 		{name: "delete", exists: true, change: func(w origin.Write) error { return o.Delete(ctx, w) }},
 	} {
 		required := origin.Write{Key: "required " + c.name, ID: "id", RequireCondition: true}
+		if c.exists {
+			old, err := o.Put(ctx, origin.Write{Key: required.Key, ID: "old"}, []byte("old"))
+			require.NoError(t, err)
+			required.Replaces = old.Version
+		}
 		warned := false
 		required.ConditionDropped = func() { warned = true }
 		requiredErr := c.change(required)

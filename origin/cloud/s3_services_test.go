@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/origin/direct"
 	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
@@ -308,6 +309,48 @@ func TestServiceThatIgnoresConditions(t *testing.T) {
 			require.NoError(t, o.Delete(ctx, w))
 			require.Equal(t, ignored == http.MethodDelete, warned)
 		})
+	}
+}
+
+func TestServiceThatLacksOneCondition(t *testing.T) {
+	for name, refusal := range map[string]http.HandlerFunc{
+		"ignored":         nil,
+		"never holds":     reject(412, "PreconditionFailed"),
+		"invalid":         reject(400, "InvalidArgument"),
+		"not implemented": reject(501, "NotImplemented"),
+	} {
+		for _, lacking := range []string{"If-Match", "If-None-Match"} {
+			t.Run(lacking+" "+name, func(t *testing.T) {
+				ctx := t.Context()
+				url, bucket := startBehind(t, func(w http.ResponseWriter, r *http.Request) bool {
+					if r.Method == http.MethodGet || r.Header.Get(lacking) == "" {
+						return true
+					}
+					r.Header.Del(lacking)
+					if refusal != nil {
+						refusal(w, r)
+					}
+					return refusal == nil
+				})
+				bucket.Put("old", nil)
+				d := openDirect(t, url, time.Minute)
+				for header, w := range map[string]origin.Write{
+					"If-None-Match": {Key: "new", RequireCondition: true, ProbablyNew: true},
+					"If-Match":      {Key: "old", RequireCondition: true},
+				} {
+					if err := putDirect(ctx, d, w, []byte(content)); header == lacking {
+						require.ErrorIs(t, err, origin.ErrNotAtomic)
+					} else {
+						require.NoError(t, err)
+					}
+				}
+				err := d.CheckLeases(ctx, "lock")
+				if err == nil {
+					err = d.PutLease(ctx, direct.NewLease(origin.LeaseKey("lock"), ""))
+				}
+				require.ErrorIs(t, err, origin.ErrNotAtomic)
+			})
+		}
 	}
 }
 
