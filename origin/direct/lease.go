@@ -25,18 +25,27 @@ func NewLease(key, replaces string) *Lease {
 	return &Lease{Key: key, version: replaces, id: rand.Text()}
 }
 
+// Confirmed returns a Lease for the version that the latest successful [Direct.PutLease] has written. Unlike l,
+// it takes the result of any other write of l for another client's.
+func (l *Lease) Confirmed() *Lease { return NewLease(l.Key, l.version) }
+
 // isCurrent reports whether the object is as l has left it. The ID identifies a write whose response was lost.
 func (l *Lease) isCurrent(current origin.Object, writeID string) bool {
 	return strings.HasPrefix(writeID, l.id) || current.Version == l.version || (l.version == "" && current.Size == 0)
 }
 
-// CheckLeases returns [origin.ErrNotAtomic] if the store ignores the conditions of puts. It may write a test object
-// beside key. A store that rejects conditions is detected only by [Direct.PutLease].
+// CheckLeases returns [origin.ErrNotAtomic] if the store lacks a condition that leases need. It may write test
+// objects beside key. A store that rejects the condition of a creation is detected only by [Direct.PutLease].
 func (d *Direct) CheckLeases(ctx context.Context, key string) error {
 	if !d.inBucket() {
 		return nil
 	}
 	return d.step(ctx, func(ctx context.Context) error { return d.origin.CheckAtomicPuts(ctx, key) })
+}
+
+// CheckWritableBeside verifies that a hidden object can be written in the directory of key.
+func (d *Direct) CheckWritableBeside(ctx context.Context, key string) error {
+	return d.step(ctx, func(ctx context.Context) error { return d.origin.CheckWritableBeside(ctx, key) })
 }
 
 // ListLeases returns the lease objects whose keys have the given prefix, except for released ones.
@@ -49,12 +58,17 @@ func (d *Direct) ListLeases(ctx context.Context, prefix string) (leases []origin
 }
 
 // PutLease creates or renews a lease object, which gives it a version that it has never had. It returns
-// [origin.ErrConflict] if another client has written or deleted the object.
+// [origin.ErrConflict] if another client has written the object, or is found to have deleted it. Some stores
+// recreate an object that is deleted just before the request arrives, so success does not prove that the object
+// has existed all along.
 func (d *Direct) PutLease(ctx context.Context, l *Lease) error {
-	return d.putLease(ctx, l, rand.Text())
+	// In S3, the contents determine the version. Each attempt has its own, so that one which arrives late cannot
+	// bring back the version that its repetition has written.
+	unique := func(ctx context.Context) *origin.Payload { return origin.InMemory([]byte(rand.Text()))(ctx) }
+	return d.putLease(ctx, l, unique)
 }
 
-func (d *Direct) putLease(ctx context.Context, l *Lease, contents string) error {
+func (d *Direct) putLease(ctx context.Context, l *Lease, contents origin.Content) error {
 	w := origin.Write{
 		Key:              l.Key,
 		ID:               l.id + rand.Text(),
@@ -68,7 +82,7 @@ func (d *Direct) putLease(ctx context.Context, l *Lease, contents string) error 
 		},
 	}
 	return d.step(ctx, func(ctx context.Context) error {
-		obj, err := d.origin.PutContent(ctx, w, origin.InMemory([]byte(contents)))
+		obj, err := d.origin.PutContent(ctx, w, contents)
 		if err == nil {
 			l.version = obj.Version
 		}
@@ -98,7 +112,7 @@ func (d *Direct) DeleteLease(ctx context.Context, l *Lease) error {
 	}
 	err := d.step(ctx, func(ctx context.Context) error { return d.origin.Delete(ctx, w) })
 	if errors.Is(err, origin.ErrDenied) {
-		return d.putLease(ctx, l, "")
+		return d.putLease(ctx, l, origin.InMemory())
 	}
 	return err
 }

@@ -32,18 +32,28 @@ import (
 //  3. It lists the objects again, and deletes its own if one conflicts. Of a reader and a writer that get
 //     here at the same time, at least one sees the other.
 //  4. It renews the object every L/4, on the condition that the object is unchanged. The lease is valid until
-//     4/5 L after the client sent its latest renewal. From then on, its writes wait for the next renewal.
+//     4/5 L after the client sent its latest renewal. From then on the lease is overdue, and the client's
+//     writes wait until it has restored the lease or found that it is lost.
 //  5. After an unlock, it keeps the object for the linger time, in which it can lock the key again without a
 //     request. It then deletes the object. If it has seen a waiter's object, it deletes its own at once, and
 //     leaves the waiter time to take the lock.
 //
 // A client that has seen the same version of another's object for all of L revokes it. It first replaces the
-// object, on the condition that it still has that version, and then deletes it. Either the replacement or the
-// holder's next renewal therefore fails.
+// object, on the condition that it still has that version, and then deletes it.
+//
+// A renewal counts only if it is confirmed while the lease is valid. A later one may have arrived after a
+// revocation, and MinIO then ignores its condition and creates the object again. So that an outage of the
+// bucket need not end all locks, a client restores an overdue lease in these steps:
+//
+//  1. It creates a guard, which is another lease object in the same mode. While the guard is valid, no other
+//     client gets a conflicting lock.
+//  2. It checks that its first object has the version of the latest renewal that counts. No version is written
+//     twice, so nobody has revoked the object.
+//  3. It renews that object while the guard is valid, and deletes the guard.
 //
 // For example, host A is paused while it holds a lock. Host B revokes A's object after 15 seconds, takes the
-// lock, and writes a file. When A resumes, its lease is no longer valid, so its write of that file waits for a
-// renewal. The renewal finds B's object, and A's write fails.
+// lock, and writes a file. When A resumes, its lease is overdue, so its write of that file waits. Step 2 finds
+// B's object, no object, or one that a late renewal has created, and A's write fails.
 //
 // The invariants are:
 //
@@ -74,7 +84,7 @@ const (
 
 var errLeaseLost = &conn.Error{
 	Class: kvd.ErrLockLost,
-	Message: "lock lost: this host could not renew its lease in the bucket, so another may hold the lock; " +
+	Message: "lock lost: this host could not renew its lease in the bucket, so another may have taken the lock; " +
 		"writes fail until all locks are released",
 }
 

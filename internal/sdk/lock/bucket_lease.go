@@ -19,10 +19,13 @@ const (
 	waitingInfix = "-waiting-"
 )
 
+// errOverdue means that a renewal was not confirmed while the lease was valid. The lease may still be restored.
+var errOverdue = errors.New("the bucket did not confirm the renewal in time")
+
 // A claim is one of the client's own lease objects.
 type claim struct {
 	mode  kvdv1.LockMode
-	lease *direct.Lease // nil for a shared lock that has no object; see cannotLease
+	lease *direct.Lease // nil for a shared lock that has no object; see needsNoLease
 	sent  time.Time     // when the latest successful write of the object began
 }
 
@@ -52,6 +55,48 @@ func (t *BucketTable) create(prefix string, mode kvdv1.LockMode) (*claim, error)
 		return nil, err
 	}
 	return c, nil
+}
+
+// extend writes a new version of a lease object, and returns its claim. cover is the claim that keeps other clients
+// from taking the lock meanwhile, and must be valid until the write is confirmed. extend changes neither argument.
+func (t *BucketTable) extend(lease direct.Lease, cover *claim) (*claim, error) {
+	ctx, cancel := context.WithTimeout(t.ctx, leaseValidity-cover.age())
+	defer cancel()
+	renewed := &claim{mode: cover.mode, lease: &lease, sent: time.Now()}
+	err := t.origin.PutLease(ctx, renewed.lease)
+	if cover.age() >= leaseValidity {
+		return nil, errOverdue
+	}
+	return renewed, err
+}
+
+// restore is like extend for a claim that is overdue. It returns origin.ErrConflict if the lease may have been
+// revoked. It waits through an outage of the bucket, which keeps other clients from taking the lock too.
+func (t *BucketTable) restore(c *claim) (*claim, error) {
+	// The name begins like that of c's object, so other clients see the same mode.
+	guard := &claim{mode: c.mode, lease: direct.NewLease(c.lease.Key+"-"+rand.Text(), "")}
+	for guard.age() >= 2*renewInterval {
+		guard.sent = time.Now()
+		if err := t.origin.PutLease(t.ctx, guard.lease); err != nil {
+			return nil, err
+		}
+	}
+	defer t.release(guard)
+	return t.extend(*c.lease.Confirmed(), guard)
+}
+
+// needsNoLease reports whether a shared lock of key does without the lease that the store has refused with err.
+// It does if no client can get an exclusive lock, or if this client may write nothing in the key's directory, and
+// so is like a read-only mount there.
+func (t *BucketTable) needsNoLease(key string, err error) bool {
+	isForbidden := func(err error) bool {
+		refused := errors.Is(err, origin.ErrDenied) || errors.Is(err, origin.ErrInvalidKey)
+		return refused && !errors.Is(err, origin.ErrUnavailable)
+	}
+	if errors.Is(err, origin.ErrNotAtomic) {
+		return true
+	}
+	return isForbidden(err) && isForbidden(t.origin.CheckWritableBeside(t.ctx, key))
 }
 
 // changeID is called when one of the client's lease objects may remain, or may yet be deleted. Its next objects
@@ -137,11 +182,12 @@ func (t *BucketTable) survey(ctx context.Context, prefix string, own []string) (
 		seen := t.observe(obj)
 		if time.Since(seen.since) >= leaseDuration {
 			err := t.revoke(ctx, obj)
-			// A client that may not write here can only get a lock that needs no lease.
-			if err == nil || errors.Is(err, origin.ErrDenied) {
-				continue
-			}
-			if !errors.Is(err, origin.ErrConflict) {
+			switch {
+			case err == nil:
+				return t.survey(ctx, prefix, own) // the holder may have created a guard since the listing
+			case errors.Is(err, origin.ErrDenied):
+				continue // a client that may not write here can only get a lock that needs no lease
+			case !errors.Is(err, origin.ErrConflict):
 				return nil, err
 			}
 		}

@@ -181,22 +181,31 @@ func (l *bucketLock) renewDue() error {
 	return errors.Join(errs...)
 }
 
-// renew renews a lease. It gives the lease up if another client has revoked it, or the bucket has refused to renew
-// it in time. It waits through an outage of the bucket, which keeps other clients from taking the lock too.
-func (l *bucketLock) renew(mode kvdv1.LockMode) error {
+// renew renews a lease. It gives the lease up if another client may have revoked it, or if it is overdue and the
+// bucket refuses to restore it.
+func (l *bucketLock) renew(mode kvdv1.LockMode) (err error) {
 	t := l.table
 	c := l.claims[mode]
-	sent := time.Now()
-	err := t.origin.PutLease(t.ctx, c.lease)
-	defer t.changed.Notify()
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	switch {
-	case err == nil:
-		c.sent = sent
-	case errors.Is(err, origin.ErrConflict), c.age() >= leaseValidity:
-		l.claims[mode] = nil
-		t.lost = t.lost || (l.mode != unlocked && !l.hasClaimLocked(l.mode))
+	overdue := c.age() >= leaseValidity
+	var renewed *claim
+	if overdue {
+		renewed, err = t.restore(c)
+	} else {
+		renewed, err = t.extend(*c.lease, c)
+	}
+	l.update(func() {
+		switch {
+		case err == nil:
+			l.claims[mode] = renewed
+		case errors.Is(err, errOverdue): // the next attempt restores it
+		case errors.Is(err, origin.ErrConflict), overdue:
+			l.claims[mode] = nil
+			t.lost = t.lost || (l.mode != unlocked && !l.hasClaimLocked(l.mode))
+		}
+	})
+	t.changed.Notify()
+	if errors.Is(err, origin.ErrConflict) {
+		t.release(c) // the object may be that of a late renewal, which would make the next holder wait
 	}
 	return err
 }
@@ -324,7 +333,7 @@ func (l *bucketLock) acquire(mode kvdv1.LockMode) error {
 		}
 	case errors.Is(err, origin.ErrConflict):
 		return l.wait(linger + handoverTime)
-	case mode == shared && cannotLease(err):
+	case mode == shared && t.needsNoLease(l.key, err):
 		c = &claim{mode: shared}
 	default:
 		return err
@@ -336,14 +345,6 @@ func (l *bucketLock) acquire(mode kvdv1.LockMode) error {
 		l.claims[mode] = c
 	})
 	return nil
-}
-
-// cannotLease reports whether a store has refused a lease object for good. A shared lock then does without one.
-// Either no client can get an exclusive lock, or this client cannot write there, and is like a read-only mount.
-func cannotLease(err error) bool {
-	lasting := []error{origin.ErrNotAtomic, origin.ErrDenied, origin.ErrFull, origin.ErrInvalidKey}
-	isCause := func(cause error) bool { return errors.Is(err, cause) }
-	return !errors.Is(err, origin.ErrUnavailable) && slices.ContainsFunc(lasting, isCause)
 }
 
 // checkConflicts returns kvd.ErrLocked if another client has a lease that conflicts with the given mode. created

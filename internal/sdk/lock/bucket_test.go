@@ -107,9 +107,15 @@ func (h *host) write(value string) error {
 	return err
 }
 
+func newBucket() *s3test.Memory {
+	bucket := &s3test.Memory{}
+	bucket.RecreateDeleted()
+	return bucket
+}
+
 func withBucket(t *testing.T, test func(t *testing.T, bucket *s3test.Memory, a, b *host)) {
 	testutil.Bubble(t, func(t *testing.T) {
-		bucket := &s3test.Memory{}
+		bucket := newBucket()
 		test(t, bucket, newHost(t, bucket), newHost(t, bucket))
 	})
 }
@@ -217,6 +223,95 @@ func TestOutageOfTheBucketEndsNoLock(t *testing.T) {
 	})
 }
 
+func isLeasePut(r s3test.Request) bool { return r.Op == s3test.OpPut && origin.IsLease(r.Key) }
+
+func TestLateRenewalDoesNotRegainALock(t *testing.T) {
+	for name, test := range map[string]struct {
+		abandoned bool // the client gives up on the request, which arrives all the same
+		repeated  bool // and its repetition succeeds before the client is cut off
+	}{
+		"confirmed late": {},
+		"abandoned":      {abandoned: true},
+		"repeated":       {abandoned: true, repeated: true},
+	} {
+		for _, mode := range []kvdv1.LockMode{shared, exclusive} {
+			t.Run(fmt.Sprint(name, "/", mode), func(t *testing.T) {
+				withBucket(t, func(t *testing.T, bucket *s3test.Memory, a, b *host) {
+					require.NoError(t, a.set(mode))
+					arrive := make(chan struct{})
+					a.setFault(func(_ context.Context, r s3test.Request, serve func() error) error {
+						if !isLeasePut(r) {
+							return serve()
+						}
+						deliver := func() error {
+							<-arrive
+							return serve()
+						}
+						if !test.abandoned {
+							return deliver()
+						}
+						go func() { _ = deliver() }()
+						a.cutOff()
+						if test.repeated {
+							a.heal()
+							time.AfterFunc(renewInterval/2, a.cutOff)
+						}
+						return origin.ErrUnavailable
+					})
+					require.NoError(t, b.await(exclusive))
+					require.NoError(t, b.write("new"))
+					require.NoError(t, b.set(unlocked))
+					time.Sleep(2 * linger)
+					close(arrive)
+					time.Sleep(latency)
+					a.heal()
+
+					assert.ErrorIs(t, a.write("stale"), kvd.ErrLockLost)
+					assert.ErrorIs(t, a.set(unlocked), kvd.ErrLockLost)
+					time.Sleep(2 * linger)
+					require.Equal(t, []string{"data"}, bucket.Keys(""))
+					require.Equal(t, "new", string(bucket.Contents("data")))
+				})
+			})
+		}
+	}
+}
+
+// The rival revokes the lease between the holder's check of its object and the request that renews it.
+func TestLeaseThatIsBeingRestoredExcludesOthers(t *testing.T) {
+	withBucket(t, func(t *testing.T, _ *s3test.Memory, a, b *host) {
+		require.NoError(t, a.set(exclusive))
+		a.cutOff()
+		require.ErrorIs(t, b.set(exclusive), kvd.ErrLocked)
+		time.Sleep(2 * leaseDuration)
+		rival := make(chan error, 1)
+		a.setFault(func(_ context.Context, r s3test.Request, serve func() error) error {
+			if isLeasePut(r) && r.Key == origin.LeaseKey(string(lockedKey)) {
+				a.heal()
+				rival <- b.set(exclusive)
+			}
+			return serve()
+		})
+		require.ErrorIs(t, <-rival, kvd.ErrLocked)
+		require.NoError(t, a.write("kept"))
+		require.NoError(t, a.set(unlocked))
+	})
+}
+
+func TestSharedLockFailsWithoutALeaseWhereTheHostMayWrite(t *testing.T) {
+	for _, refusal := range []error{origin.ErrDenied, origin.ErrFull, origin.ErrInvalidKey} {
+		withBucket(t, func(t *testing.T, _ *s3test.Memory, a, _ *host) {
+			a.setFault(func(_ context.Context, r s3test.Request, serve func() error) error {
+				if isLeasePut(r) {
+					return refusal
+				}
+				return serve()
+			})
+			require.ErrorContains(t, a.set(shared), refusal.Error())
+		})
+	}
+}
+
 func TestCallerIsPatientWithAnAbandonedLease(t *testing.T) {
 	withBucket(t, func(t *testing.T, bucket *s3test.Memory, a, b *host) {
 		require.NoError(t, a.set(exclusive))
@@ -252,19 +347,20 @@ func TestBucketLocksOfRestrictedRoles(t *testing.T) {
 	})
 }
 
-// Hosts lock one key in random modes, while their requests are slow, fail or lose their responses, and while they
-// are cut off. A writer whose lock lasts until its unlock must have been alone.
+// Hosts lock one key in random modes, while their requests are slow, fail, arrive late or lose their responses, and
+// while they are cut off. A writer whose lock lasts until its unlock must have been alone.
 func TestBucketLocksExcludeEachOther(t *testing.T) {
 	seed := testutil.Seed(t)
 	testutil.Bubble(t, func(t *testing.T) {
 		const hosts, rounds = 4, 60
-		bucket := &s3test.Memory{}
+		bucket := newBucket()
 		var writes, confirmedWrites atomic.Int64
-		var job sync.WaitGroup
+		var job, inFlight sync.WaitGroup
+		t.Cleanup(inFlight.Wait) // after the hosts have been closed
 		for i := range uint64(hosts) {
 			h := newHost(t, bucket)
 			r := rand.New(rand.NewPCG(seed, i))
-			flaky := flakyRoute(rand.New(rand.NewPCG(seed, hosts+i)))
+			flaky := flakyRoute(rand.New(rand.NewPCG(seed, hosts+i)), &inFlight)
 			h.setFault(flaky)
 			job.Go(func() {
 				for round := range rounds {
@@ -277,6 +373,9 @@ func TestBucketLocksExcludeEachOther(t *testing.T) {
 						h.cutOff()
 						time.Sleep(time.Duration(r.Int64N(int64(3 * leaseDuration))))
 						h.setFault(flaky)
+					}
+					if r.IntN(5) == 0 {
+						time.Sleep(time.Duration(r.Int64N(int64(3 * leaseDuration))))
 					}
 					if mode == exclusive && h.write(fmt.Sprint(i, round)) == nil {
 						writes.Add(1)
@@ -300,13 +399,15 @@ func TestBucketLocksExcludeEachOther(t *testing.T) {
 	})
 }
 
-// flakyRoute delays requests, and loses some of those for lease objects or their responses.
-func flakyRoute(r *rand.Rand) s3test.Route {
+// flakyRoute delays requests, and loses some of those for lease objects or their responses. It holds others back for
+// longer than a lease lasts, either while their sender waits or, counted by inFlight, after it has given up.
+func flakyRoute(r *rand.Rand, inFlight *sync.WaitGroup) s3test.Route {
 	var mu sync.Mutex
 	return func(_ context.Context, request s3test.Request, serve func() error) error {
 		mu.Lock()
 		delay := time.Duration(r.Int64N(int64(10 * latency)))
 		fate := r.IntN(30)
+		lateness := time.Duration(r.Int64N(int64(2 * leaseDuration)))
 		mu.Unlock()
 		time.Sleep(delay)
 		switch {
@@ -315,6 +416,14 @@ func flakyRoute(r *rand.Rand) s3test.Route {
 			return origin.ErrUnavailable
 		case fate == 1:
 			_ = serve()
+			return origin.ErrUnavailable
+		case fate == 2 && isLeasePut(request):
+			time.Sleep(lateness)
+		case fate == 3 && isLeasePut(request):
+			inFlight.Go(func() {
+				time.Sleep(lateness)
+				_ = serve()
+			})
 			return origin.ErrUnavailable
 		}
 		return serve()

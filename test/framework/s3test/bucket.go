@@ -59,10 +59,11 @@ func (o Object) Bytes() []byte {
 
 // Memory is a bucket whose objects can be changed, also by requests. The zero value is empty.
 type Memory struct {
-	changing sync.Mutex // held during a change and its watcher; guards the next three fields
-	uploads  map[string]*upload
-	watcher  func(key string)
-	usage    map[string]Usage // by top-level directory
+	changing  sync.Mutex // held during a change and its watcher; guards the next four fields
+	uploads   map[string]*upload
+	watcher   func(key string)
+	usage     map[string]Usage // by top-level directory
+	recreates bool             // see RecreateDeleted
 
 	mu         sync.Mutex
 	objects    []Object            // sorted by key
@@ -82,6 +83,14 @@ func (m *Memory) Watch(f func(key string)) {
 	m.changing.Lock()
 	defer m.changing.Unlock()
 	m.watcher = f
+}
+
+// RecreateDeleted makes the bucket ignore If-Match for a key that does not exist, as MinIO does. A write
+// that was meant to replace an object then brings it back after its deletion.
+func (m *Memory) RecreateDeleted() {
+	m.changing.Lock()
+	defer m.changing.Unlock()
+	m.recreates = true
 }
 
 // Put creates or replaces an object. It keeps data. As in S3, the ETag depends only on the contents.

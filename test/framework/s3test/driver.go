@@ -220,7 +220,10 @@ func (d driver) Put(ctx context.Context, w origin.Write, payload *origin.Payload
 	}
 	r := Request{Op: OpPut, Key: w.Key, Size: len(data), Object: draft(w)}
 	err = d.send(ctx, r, func(key string) error { return d.publish(w, r.Object, objectOf(key, data)) })
-	return r.Object.ETag, err
+	if err != nil {
+		return "", err // the route may still be delivering the request
+	}
+	return r.Object.ETag, nil
 }
 
 func (d driver) Delete(ctx context.Context, w origin.Write) error {

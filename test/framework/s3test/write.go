@@ -214,6 +214,7 @@ func (m *Memory) checkHeaders(r writeRequest) (refusal reply, ok bool) {
 func (m *Memory) checkCondition(key, etag string, absent bool) (refusal reply, ok bool) {
 	current, exists := m.Get(key)
 	switch {
+	case !exists && m.recreates:
 	case etag != "" && !exists:
 		return noSuchKey, false
 	case etag != "" && etag != current.ETag, absent && exists:
