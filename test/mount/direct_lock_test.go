@@ -4,6 +4,7 @@ package mount
 
 import (
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"slices"
@@ -82,6 +83,34 @@ func TestTransactionsShareOneLease(t *testing.T) {
 	})
 	require.Equal(t, "100", runLocks(t, "transactions", b.mount("", "--writable").dir))
 	require.Less(t, leaseWrites.Load(), int64(50))
+}
+
+func TestLockWithoutAClusterShowsOtherHostsChanges(t *testing.T) {
+	b := newBucket(t)
+	for _, name := range []string{"replaced", "removed", "grown"} {
+		b.Put("dir/"+name, []byte("old"))
+	}
+	m := b.mount("", "--writable", "--max-age=1h")
+	workingDir := m.open("dir", os.O_RDONLY)
+	grown := m.open("dir/grown", os.O_RDONLY)
+	readGrown := func() string {
+		data, err := io.ReadAll(grown)
+		require.NoError(t, err)
+		return string(data)
+	}
+	sizes := func() string { return shell(t, m.path("dir"), "stat -c %s replaced; test -e removed || echo gone") }
+	require.Equal(t, "old", readGrown())
+	require.Equal(t, "3\n", sizes())
+	b.Put("dir/replaced", []byte("other"))
+	b.Delete("dir/removed")
+	b.Put("dir/grown", []byte("older"))
+
+	m.locked("lock")
+	path, err := os.Readlink(fmt.Sprint("/proc/self/fd/", workingDir.Fd()))
+	require.NoError(t, err)
+	require.Equal(t, m.path("dir"), path, "getcwd would fail")
+	require.Equal(t, "er", readGrown())
+	require.Equal(t, "5\ngone\n", sizes())
 }
 
 func TestLocksMeetInNestedURLs(t *testing.T) {

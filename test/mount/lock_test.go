@@ -187,6 +187,26 @@ func TestRangeLocksCoverTheFileBetweenHosts(t *testing.T) {
 	require.NoError(t, lockRange(first, unix.F_WRLCK, 0, 0))
 }
 
+func TestClosingAReadOnlyDescriptorReleasesLocks(t *testing.T) {
+	ns := newNamespace(t)
+	ns.put("f", "data")
+	a, b := ns.mount(), ns.mount()
+	remote := b.open("f", os.O_RDWR)
+	holder := a.open("f", os.O_RDONLY)
+	child := exec.Command("sleep", "1000")
+	child.ExtraFiles = []*os.File{holder}
+	require.NoError(t, child.Start())
+	t.Cleanup(func() { _ = errors.Join(child.Process.Kill(), child.Wait()) })
+
+	for _, closed := range []*os.File{a.open("f", os.O_RDONLY), holder} {
+		require.NoError(t, unix.FcntlFlock(holder.Fd(), unix.F_SETLK, &unix.Flock_t{Type: unix.F_RDLCK}))
+		require.ErrorIs(t, lockRange(remote, unix.F_WRLCK, 0, 0), unix.EAGAIN)
+		require.NoError(t, closed.Close())
+		require.NoError(t, lockRange(remote, unix.F_WRLCK, 0, 0))
+		require.NoError(t, lockRange(remote, unix.F_UNLCK, 0, 0))
+	}
+}
+
 func TestCounterUnderALock(t *testing.T) {
 	const rounds = 25
 	for kind, spec := range kindsOfNamespace {

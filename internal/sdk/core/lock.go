@@ -89,6 +89,10 @@ func (c *Client) locksFor(key []byte, mode LockMode) (lockTable, error) {
 // A LeasedError is the [kvd.ErrLocked] of a direct Client.
 type LeasedError = lock.LeasedError
 
+// ErrReservationLost is the [kvd.ErrLockLost] of a put with [Reserved]. Unlike the loss of a lock, it fails no
+// other write.
+var ErrReservationLost = lock.ErrReservationLost
+
 // LockState is for a caller of [Client.SetLock] that caches reads or buffers writes.
 type LockState = lock.State
 

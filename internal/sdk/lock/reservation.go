@@ -9,7 +9,8 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 )
 
-var errReservationLost = &conn.Error{
+// ErrReservationLost is the [kvd.ErrLockLost] of a put whose reservation has ended.
+var ErrReservationLost = &conn.Error{
 	Class: kvd.ErrLockLost,
 	Message: "the reservation of the name was lost: this client was unreachable for longer " +
 		"than the cluster's --lock-ttl, and another took over, or the cluster was replaced",
@@ -150,7 +151,7 @@ func (r *Reservation) confirmedLocked(losses uint64) (uint64, error) {
 		return 0, err
 	}
 	if s.epoch != s.cluster.Epoch() || !r.inForceLocked() {
-		return 0, errReservationLost
+		return 0, ErrReservationLost
 	}
 	return r.confirmed, nil // the lease existed then too
 }
@@ -160,12 +161,12 @@ func (r *Reservation) confirmation() *change {
 	return &change{
 		check: func() error {
 			if !r.inForceLocked() {
-				return errReservationLost
+				return ErrReservationLost
 			}
 			return nil
 		},
 		reserve: &kvdv1.LockRequest_Reservation{Key: r.key, Confirm: true},
 		granted: func(*kvdv1.LockResponse) { r.confirmed = r.set.confirmed },
-		refused: errReservationLost,
+		refused: ErrReservationLost,
 	}
 }

@@ -54,6 +54,8 @@ type Config struct {
 // documents its methods.
 type Kernel interface {
 	EntryNotify(parent uint64, name string) fuse.Status
+	CanExpireEntries() bool
+	ExpireEntry(parent uint64, name string) fuse.Status
 	InodeNotify(id uint64, off, length int64) fuse.Status
 	PruneNotify(ids []uint64) fuse.Status
 }

@@ -144,7 +144,7 @@ func (fs *FS) status(op string, n *inode, err error) fuse.Status {
 	routine := errno == syscall.ENOENT || errno == syscall.ENOTEMPTY || errno == syscall.ENAMETOOLONG ||
 		errors.Is(err, errLookUpAgain)
 	if !routine && fs.logLimiter.Allow() {
-		fs.cfg.Logger.Warn("failed to "+op, "key", fs.inodes.key(n), "err", err)
+		fs.cfg.Logger.Warn("failed to "+op, "key", fs.inodes.key(n), "err", fs.locks.explainLoss(err))
 	}
 	return fuse.Status(errno)
 }

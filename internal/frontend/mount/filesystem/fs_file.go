@@ -119,7 +119,8 @@ func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
 	if h.directIO {
 		out.OpenFlags |= fuse.FOPEN_DIRECT_IO
 	}
-	if !h.writable {
+	// Closing any descriptor of a file releases the process's fcntl locks, even one that only reads.
+	if !keepsLocks(fs.cfg) {
 		out.OpenFlags |= fuse.FOPEN_NOFLUSH
 	}
 }
@@ -248,7 +249,20 @@ func (fs *FS) Write(_ <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, f
 	if !h.appending && in.Fh < fs.inodes.copyOf(h.file.node).firstHandle {
 		return 0, fs.status("write", h.file.node, h.file.fail(errWriteConflict))
 	}
+	if h.mustSync(in) {
+		if err := h.file.sync(); err != nil {
+			return 0, fs.status("sync", h.file.node, err)
+		}
+	}
 	return uint32(len(data)), fuse.OK
+}
+
+// mustSync reports whether a write must be committed before it is answered. After a synchronous write
+// through the page cache, the kernel sends FSYNC. With direct I/O it may send only the flag O_DSYNC,
+// which is a part of O_SYNC too.
+func (h *handle) mustSync(in *fuse.WriteIn) bool {
+	bypassesCache := h.directIO || in.Flags&syscall.O_DIRECT != 0
+	return bypassesCache && in.Flags&syscall.O_DSYNC != 0
 }
 
 func (h *handle) write(in *fuse.WriteIn, data []byte) error {

@@ -29,6 +29,9 @@ const (
 	// parallelChecks limits the concurrent requests that check the kernel's cached names after a
 	// lock is acquired.
 	parallelChecks = 32
+	// minListedFiles is the number of a directory's files from which a listing is the cheaper way to
+	// get their sizes.
+	minListedFiles = 4
 	// lastByte is the end offset of a lock that extends to the end of the file, however large the
 	// file grows.
 	lastByte = math.MaxInt64
@@ -366,10 +369,13 @@ type nameCheck struct {
 // refreshNames lets a program that has just locked a file see the changes that other hosts made to
 // other files, which the lock may guard. locked is the inode of the locked file.
 //
-// If another host has held an exclusive lock since the last call, refreshNames invalidates the
+// If another host may have held an exclusive lock since the last call, refreshNames invalidates the
 // kernel's cached names of the files that have changed, and extends open files by what was appended
 // to them. New files need no invalidation, because the kernel does not cache missing names in a
 // writable namespace.
+//
+// Without a cluster, that is so after every new lease. Checking all names each time would make the
+// requests grow with the square of the number of locks, so each name is checked only at its next use.
 func (fs *FS) refreshNames(locked *inode) error {
 	// If another host rewrote the file while the program waited for the lock, a lookup may have
 	// given the name a second inode. Opening the name would then miss what the program writes
@@ -385,15 +391,23 @@ func (fs *FS) refreshNames(locked *inode) error {
 	}
 	var g errgroup.Group
 	g.SetLimit(parallelChecks)
-	// Compare every name that the kernel may still have cached with the cluster, because another
-	// host may have replaced or removed that file.
+	// Another host may have replaced or removed any file whose name the kernel may still have cached.
 	retention := fs.shares.Long + time.Second // the kernel starts its timeout slightly later than the mount
-	for _, n := range fs.inodes.expireLookups(retention) {
-		g.Go(func() error { return fs.checkName(n) })
+	deferChecks := fs.cfg.Direct && fs.kernel.CanExpireEntries()
+	for _, node := range fs.inodes.expireLookups(retention) {
+		if deferChecks {
+			l := fs.inodes.copyOf(node).dentry
+			fs.kernel.ExpireEntry(l.parent.id, l.name)
+		} else {
+			g.Go(func() error { return fs.checkName(node) })
+		}
 	}
-	for _, f := range fs.files.acquireBelow(fs.inodes.get(rootID)) {
+	open := fs.files.acquireBelow(fs.inodes.get(rootID))
+	for _, f := range open {
+		defer fs.files.release(f)
+	}
+	for _, f := range fs.mayHaveGrown(open) {
 		g.Go(func() error {
-			defer fs.files.release(f)
 			// Failing to check one open file for appends need not fail the lock request. A program
 			// that reads that file triggers the same check, and gets the error if it persists.
 			_ = f.follow(time.Now())
@@ -405,6 +419,41 @@ func (fs *FS) refreshNames(locked *inode) error {
 	}
 	fs.nameCheck.handovers = current
 	return nil
+}
+
+// mayHaveGrown returns those of the open files to which another host may have appended under a lock. On a
+// direct mount, it rules out the files that are locked here, and then all that it can with one listing of
+// each directory that has many.
+func (fs *FS) mayHaveGrown(open []*file) (candidates []*file) {
+	if !fs.cfg.Direct {
+		return open
+	}
+	isLocked := map[*inode]bool{}
+	for _, l := range fs.locks.all() {
+		isLocked[l.node] = true
+	}
+	byDir := map[*inode][]*file{}
+	for _, f := range open {
+		if !isLocked[f.node] {
+			dir := fs.inodes.copyOf(f.node).parent
+			byDir[dir] = append(byDir[dir], f)
+		}
+	}
+	for dir, files := range byDir {
+		sizes := map[string]int64{}
+		if len(files) >= minListedFiles && !fs.tree.client.IsUnsorted() {
+			items, _ := fs.tree.list(fs.inodes.key(dir), "", pageSize) // after an error, all files are checked
+			for _, item := range items {
+				sizes[string(item.Key)] = item.Size
+			}
+		}
+		for _, f := range files {
+			if size, ok := sizes[fs.inodes.key(f.node)]; !ok || size > fs.inodes.copyOf(f.node).size {
+				candidates = append(candidates, f)
+			}
+		}
+	}
+	return candidates
 }
 
 // checkName invalidates an inode's name in the kernel if the cluster now has something else under

@@ -45,8 +45,8 @@ import (
 // /proc no longer shows the descriptors of a process that is exiting, so the mount must recognize an
 // output earlier. It looks at each change of the file and at each close by the opener.
 //
-// A file is also committed by fsync, by renaming it or a directory above it, and by releasing an
-// exclusive lock on it.
+// A file is also committed by fsync, by a write with O_SYNC or O_DSYNC, by renaming it or a directory
+// above it, and by releasing an exclusive lock on it.
 //
 // For example, a trainer overwrites model.pt, and halfway through starts a helper process that
 // inherits the descriptor and exits. The helper's FLUSH is ignored in step 2. The trainer is then

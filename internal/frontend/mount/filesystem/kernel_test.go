@@ -517,13 +517,15 @@ func (m *mount) requireNothingOpen() {
 // invalidated is what an FS has told the kernel to drop.
 type invalidated struct {
 	names     []string
+	expired   []string
 	pagesFrom []int64
 	inodes    []uint64
 }
 
 // notifications is a Kernel that records its calls.
 type notifications struct {
-	pruneStatus fuse.Status
+	pruneStatus  fuse.Status
+	cannotExpire bool
 
 	mu sync.Mutex
 	invalidated
@@ -542,6 +544,15 @@ func (n *notifications) EntryNotify(_ uint64, name string) fuse.Status {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.names = append(n.names, name)
+	return fuse.OK
+}
+
+func (n *notifications) CanExpireEntries() bool { return !n.cannotExpire }
+
+func (n *notifications) ExpireEntry(_ uint64, name string) fuse.Status {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.expired = append(n.expired, name)
 	return fuse.OK
 }
 

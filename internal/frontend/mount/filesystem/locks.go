@@ -39,7 +39,8 @@ import (
 //  3. If another client has held an exclusive lock since the last check, the mount compares the
 //     names that the kernel may have cached with the cluster, and invalidates those that have
 //     changed. A lock file usually guards other files, so refreshing only the locked one is not
-//     enough.
+//     enough. Without a cluster, any new lease may follow another client's lock, so the mount
+//     only expires the names, and the kernel looks up those that are used again.
 //  4. Before an exclusive lock is released or downgraded, the mount commits the locked file and all
 //     logs. It commits no other open file, which might be a checkpoint that another thread is still
 //     writing.
@@ -60,7 +61,8 @@ import (
 //     this mount locks the new key before it moves the file, so the file is never unprotected.
 //   - After a lock is lost, every change through the mount fails, not only those of the lock's
 //     owner. The mount cannot tell which processes work under a lock, since children and other
-//     containers may write the guarded files. Failing an unrelated write is the lesser harm.
+//     containers may write the guarded files. Failing an unrelated write is the lesser harm, and
+//     the log names the locks that caused it.
 //   - A new, empty file that a program locks is committed like a log, so hosts that create a lock
 //     file at the same time neither fail nor empty it.
 //   - Locks do not survive a crash of the serving process, because the table is in its memory and
@@ -75,10 +77,15 @@ import (
 // MaxLockedHandles is the number of open files that can have locks at a time.
 const MaxLockedHandles = 7 << 10
 
+// maxLoggedLocks is the number of locks that the explanation of a loss names.
+const maxLoggedLocks = 5
+
 var (
 	errTooManyLocks = fmt.Errorf("%w: %d open files have locks; mount datasets read-only",
 		syscall.ENOLCK, MaxLockedHandles)
-	errLockLostInRestart = errors.New("lock lost: the mount restarted while a program held it; end that program")
+	errLockLostInRestart    = errors.New("lock lost: the mount restarted while a program held it; end that program")
+	errChangedUnderLostLock = errors.New("lock lost: the mount lost its locks while the file was being changed; " +
+		"write the file again")
 )
 
 // A lockOwner identifies the owner of a lock as the kernel reports it. The owner is an open file
@@ -165,6 +172,7 @@ type lockTable struct {
 
 	mu    sync.Mutex
 	locks []lock // replaced on each change, so readers can keep the slice without holding mu
+	lost  []lock // the locks from before the latest unlock that has reported a loss
 }
 
 func newLockTable(t tree, a lockService, inodes *inodeTable) *lockTable {
@@ -334,8 +342,35 @@ func (t *lockTable) releaseUnneeded(held, next []lock) (err error) {
 		}
 		cancel()
 	}
+	if err != nil {
+		t.mu.Lock()
+		t.lost = held
+		t.mu.Unlock()
+	}
 	t.replace(next)
 	return err
+}
+
+// explainLoss adds to an error that is due to lost locks which programs have held them, because
+// the program that gets the error may have none. It returns other errors unchanged.
+func (t *lockTable) explainLoss(err error) error {
+	isLoss := errors.Is(err, kvd.ErrLockLost) || errors.Is(err, errChangedUnderLostLock)
+	if !isLoss || errors.Is(err, core.ErrReservationLost) {
+		return err
+	}
+	t.mu.Lock()
+	locks := slices.Concat(t.locks, t.lost)
+	t.mu.Unlock()
+	var holders []string
+	for _, l := range locks {
+		holder := fmt.Sprintf("%s (process %d)", l.key, l.pid)
+		if len(holders) < maxLoggedLocks && !slices.Contains(holders, holder) {
+			holders = append(holders, holder)
+		}
+	}
+	return fmt.Errorf("%w; the mount cannot tell which files a lock guards, so the loss fails the changes of all "+
+		"its programs; to keep jobs apart, give each its own mount; the locks include %s",
+		err, strings.Join(holders, ", "))
 }
 
 // move calls rename, which renames the key or prefix from to the key or prefix to, and transfers
@@ -456,7 +491,7 @@ func (t *lockedHandleTable) isLost(handle uint64, released bool) bool {
 	return ok
 }
 
-// checkLockLosses returns kvd.ErrLockLost if the mount has lost its file locks since a buffer
+// checkLockLosses returns errChangedUnderLostLock if the mount has lost its file locks since a buffer
 // was created. losses is the value that client.LockState.Losses had at that time. Committing such a
 // buffer could overwrite the work of a host that has taken over a lock.
 //
@@ -465,7 +500,7 @@ func (t *lockedHandleTable) isLost(handle uint64, released bool) bool {
 // steps.
 func (t tree) checkLockLosses(losses uint64) error {
 	if t.client.LockState().Losses != losses {
-		return kvd.ErrLockLost
+		return errChangedUnderLostLock
 	}
 	return nil
 }

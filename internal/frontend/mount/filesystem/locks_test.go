@@ -1,7 +1,9 @@
 package filesystem
 
 import (
+	"fmt"
 	"os"
+	"slices"
 	"syscall"
 	"testing"
 	"time"
@@ -170,6 +172,62 @@ func TestLockShowsWhatThePreviousOwnerWrote(t *testing.T) {
 	})
 }
 
+func TestDirectLockShowsWhatThePreviousOwnerWrote(t *testing.T) {
+	for name, test := range map[string]struct {
+		cannotExpire bool
+		otherFiles   int // that are open
+	}{
+		"new kernel": {},
+		"old kernel": {cannotExpire: true},
+		"many files": {otherFiles: minListedFiles},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := startBucket(t).direct()
+			s.put(contents{"lock": "", "guarded": "old", "grown": "old"})
+			next := s.mount(withMaxAge(time.Hour))
+			next.notified.cannotExpire = test.cannotExpire
+			next.mustLookup("guarded")
+			for i := range test.otherFiles {
+				s.put(contents{fmt.Sprint(i): ""})
+				next.mustOpen(fmt.Sprint(i), reading)
+			}
+			grown := next.mustOpen("grown", reading)
+			require.Equal(t, "old", grown.mustRead())
+			s.put(contents{"guarded": "new", "grown": "older"})
+
+			next.locked("lock")
+			got := next.notified.take()
+			require.Equal(t, test.cannotExpire, slices.Contains(got.names, "guarded"))
+			require.Equal(t, !test.cannotExpire, slices.Contains(got.expired, "guarded"))
+			require.Equal(t, "older", grown.mustRead())
+		})
+	}
+}
+
+func TestRequestsGrowInProportionToDirectLocks(t *testing.T) {
+	// The limit covers the lookup and the open too, and leaves room for renewals on a slow machine.
+	const files, requestsPerFile = 50, 20
+	for _, opensFirst := range []bool{false, true} {
+		b := startBucket(t)
+		m := b.direct().mount(withMaxAge(time.Hour))
+		var unlocked []*descriptor
+		for i := range files {
+			name := fmt.Sprint(i)
+			b.Put(name, nil)
+			if d := m.mustOpen(name, reading); opensFirst {
+				unlocked = append(unlocked, d)
+			} else {
+				require.NoError(t, d.flock(readLock))
+			}
+		}
+		for _, d := range unlocked {
+			require.NoError(t, d.flock(readLock))
+		}
+		t.Logf("%d requests", b.server.Counts().Requests())
+		require.Less(t, b.server.Counts().Requests(), int64(files*requestsPerFile))
+	}
+}
+
 func TestLockShowsThatItsFileWasRemoved(t *testing.T) {
 	s := replicated(t)
 	s.put(contents{"lock": ""})
@@ -239,6 +297,9 @@ func TestHostThatIsCutOffLosesItsLocks(t *testing.T) {
 		require.ErrorIs(t, m.remove("replaced"), syscall.EIO)
 		require.ErrorIs(t, owner.flock(noLock), syscall.EIO)
 		require.ErrorIs(t, edited.close(), syscall.EIO, "the change was made under the lost lock")
+		for _, name := range []string{"replaced", "edited"} {
+			require.Regexp(t, `close" key=`+name+` .*lock lost.*its own mount.* lock \(process`, m.log.String())
+		}
 		require.NoError(t, m.writeFile("later", replacing, "new"))
 		require.Equal(t, contents{"lock": "", "replaced": "old", "edited": "old", "later": "new"}, s.all())
 	})

@@ -50,6 +50,7 @@ type call struct {
 	interrupted bool // the caller has received a signal, which need not be fatal
 	failedEarly bool // the kernel was sent an error before the handler finished
 	read        readKind
+	consumed    bool // the call is an INTERRUPT that no handler needs to see
 	inspected   bool // Conn.interruptRead has begun to look at the caller's mappings
 
 	// interruptErrno is the error with which the request fails if a signal ends the caller's wait.
@@ -235,16 +236,29 @@ func (c *Conn) begin(r *call) {
 	case opInit:
 		copy(c.mem.Init, r.slot.buffer()[:r.header.Length])
 	case opInterrupt:
-		target := View[fuse.InterruptIn](r.slot.buffer()).Unique
-		for other := range c.active {
-			other.interrupted = other.interrupted || other.header.Unique == target
-		}
+		r.consumed = c.interruptLocked(View[fuse.InterruptIn](r.slot.buffer()).Unique)
 	}
 	c.readers--
 	if c.readers == 0 {
 		c.readers++
 		go c.loop()
 	}
+}
+
+// interruptLocked records that the caller of a request has received a signal, and reports whether
+// the INTERRUPT needs nothing more.
+//
+// Only a wait for a lock ends at any signal. The handler must not see other interrupts, because it
+// answers EAGAIN unless go-fuse is running the request, and the kernel then repeats the INTERRUPT
+// at once. That answer is right for a request that another goroutine has yet to register.
+func (c *Conn) interruptLocked(unique uint64) (consumed bool) {
+	for r := range c.active {
+		if r.header.Unique == unique {
+			r.interrupted = true
+			return r.header.Opcode != opSetLockWait
+		}
+	}
+	return false
 }
 
 func (c *Conn) addLocked(r *call) {
@@ -258,10 +272,13 @@ func (c *Conn) addLocked(r *call) {
 }
 
 // start waits until the Conn has a handler for requests, marks the call as running, and returns the
-// handler. It returns nil if the call has been failed in the meantime.
+// handler. It returns nil if the call needs no answer, or has been failed in the meantime.
 func (c *Conn) start(r *call) handler {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if r.consumed {
+		return nil
+	}
 	for c.handler == nil && !r.failedEarly {
 		c.changed.Wait()
 	}
@@ -512,7 +529,22 @@ func (c *Conn) notify(code int32, parts ...[]byte) fuse.Status {
 // EntryNotify makes the kernel drop a name in the directory parent from its cache, so that the next
 // use looks the name up again. It blocks until the kernel can take that directory's lock.
 func (c *Conn) EntryNotify(parent uint64, name string) fuse.Status {
-	out := fuse.NotifyInvalEntryOut{Parent: parent, NameLen: uint32(len(name))}
+	return c.notifyEntry(parent, name, 0)
+}
+
+// CanExpireEntries reports whether the kernel supports [Conn.ExpireEntry], as Linux does since 6.5.
+func (c *Conn) CanExpireEntries() bool {
+	return View[fuse.InitIn](c.initRequest()).Flags64()&fuse.CAP_HAS_EXPIRE_ONLY != 0
+}
+
+// ExpireEntry is like EntryNotify, but only ends the name's timeout. If the next lookup returns the
+// same inode, its cached pages and the working directories below it are unaffected.
+func (c *Conn) ExpireEntry(parent uint64, name string) fuse.Status {
+	return c.notifyEntry(parent, name, fuse.EXPIRE_ONLY)
+}
+
+func (c *Conn) notifyEntry(parent uint64, name string, flags uint32) fuse.Status {
+	out := fuse.NotifyInvalEntryOut{Parent: parent, NameLen: uint32(len(name)), Flags: flags}
 	return c.notify(fuse.NOTIFY_INVAL_ENTRY, bytesOf(&out), []byte(name+"\x00"))
 }
 

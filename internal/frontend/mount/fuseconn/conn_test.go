@@ -315,3 +315,33 @@ func TestDispatcher(t *testing.T) {
 	testutil.Eventually(t, "the open is aborted", func() bool { return len(fs.aborted) > 0 })
 	require.Equal(t, rejected, <-fs.aborted)
 }
+
+// The kernel answers EAGAIN by repeating the INTERRUPT at once, for as long as the request lasts.
+func TestInterruptOfASlowReadGetsNoAnswer(t *testing.T) {
+	k := attach(t, newMemory(t))
+	outageEnds := make(chan struct{})
+	fs := readFS{readOnlyFS: readOnlyFS{RawFileSystem: fuse.NewDefaultRawFileSystem()}, read: func() fuse.ReadResult {
+		<-outageEnds
+		return fuse.ReadResultData(nil)
+	}}
+	k.conn.Serve(k.conn.NewDispatcher(fs, Options{}))
+	const interruptID = 1 << 32
+	interrupt := func(target uint64) {
+		in := fuse.InterruptIn{InHeader: fuse.InHeader{Opcode: opInterrupt, Unique: interruptID + target}, Unique: target}
+		in.Length = uint32(unsafe.Sizeof(in))
+		_, err := k.socket.Write(bytesOf(&in))
+		require.NoError(t, err)
+	}
+	read := k.send(opRead)
+	k.awaitWaiting(1)
+	interrupt(read)
+	testutil.Eventually(t, "the interrupt has been handled", func() bool {
+		return k.conn.waiting()[0].interrupted && !k.conn.Changing()
+	})
+
+	unknown := read + 1
+	interrupt(unknown)
+	require.Equal(t, reply{unique: interruptID + unknown, errno: syscall.EAGAIN}, k.receive())
+	close(outageEnds)
+	require.Equal(t, reply{unique: read}, k.receive())
+}
