@@ -324,7 +324,7 @@ func (s *mountSettings) run(ctx context.Context, p *servingProcess, source, dir 
 	if err != nil {
 		return err
 	}
-	return p.serve(ctx, m, point, cfg, b.failed)
+	return p.serve(m, point, cfg, b.failed)
 }
 
 // hasPath reports whether source is a URL that names a directory, and not a whole bucket.

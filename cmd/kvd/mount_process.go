@@ -36,6 +36,8 @@ const (
 	maxFindInterval = 5 * time.Minute
 	// startPatience is how long a new mount waits for its source before it says so.
 	startPatience = 3 * time.Second
+	// resumeGrace is how long an attempt to resume a mount goes on after a request to stop.
+	resumeGrace = 5 * time.Second
 )
 
 func mountLogger() *slog.Logger {
@@ -93,6 +95,7 @@ type servingProcess struct {
 	log         *slog.Logger
 	stopTimeout time.Duration
 	hangup      chan os.Signal
+	stopping    context.Context // is done once the mount should stop
 
 	started bool // it has begun to answer
 	left    bool // it has left the mount to the next process
@@ -100,13 +103,20 @@ type servingProcess struct {
 
 // serve is the main function of a serving process. It reports errors through the supervisor.
 func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
-	p := &servingProcess{log: mountLogger(), stopTimeout: s.stopTimeout, hangup: make(chan os.Signal, 1)}
+	p := &servingProcess{log: mountLogger(), stopTimeout: s.stopTimeout, hangup: make(chan os.Signal, 1), stopping: ctx}
 	notifyHangup(p.hangup)
 	s.fs.Timeout = cmp.Or(s.fs.Timeout, mount.NoTimeout)
 	var err error
 	p.session, err = mount.InheritSession(s.fs.Timeout, p.log)
 	if err != nil {
 		return err
+	}
+	if p.session.Resumed() {
+		// A mount that has resumed can stop in the usual way, and report what it has lost.
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithCancel(context.WithoutCancel(ctx))
+		defer cancel()
+		context.AfterFunc(p.stopping, func() { time.AfterFunc(resumeGrace, cancel) })
 	}
 	err = s.run(ctx, p, source, dir)
 	retryLog := logutil.RateLimited(p.log)
@@ -115,7 +125,8 @@ func (s *mountSettings) serve(ctx context.Context, source, dir string) error {
 		if errors.Is(err, localcache.ErrLocked) {
 			p.session.Unblock()
 		}
-		if !p.pause(ctx, resumeDelay(attempt, err)) {
+		if !p.pause(resumeDelay(attempt, err)) {
+			err = p.session.Abandon(err)
 			break
 		}
 		err = s.run(ctx, p, source, dir)
@@ -156,11 +167,11 @@ func resumeDelay(attempt int, failure error) time.Duration {
 }
 
 // pause waits for an interval. It returns false if the mount has ended or should end.
-func (p *servingProcess) pause(ctx context.Context, interval time.Duration) bool {
+func (p *servingProcess) pause(interval time.Duration) bool {
 	select {
 	case <-p.session.Done():
 		return false
-	case <-ctx.Done():
+	case <-p.stopping.Done():
 		return false
 	case <-time.After(interval):
 		return true
@@ -224,10 +235,10 @@ func (p *servingProcess) start(
 	return m, err
 }
 
-// serve answers the requests of m until ctx is done, it is unmounted, or another process should take
+// serve answers the requests of m until it should stop, it is unmounted, or another process should take
 // over.
 func (p *servingProcess) serve(
-	ctx context.Context, m *mount.Mount, point mount.Point, cfg mount.Config, nodeFailed <-chan error,
+	m *mount.Mount, point mount.Point, cfg mount.Config, nodeFailed <-chan error,
 ) (err error) {
 	p.started = true
 	event := "mounted"
@@ -237,7 +248,7 @@ func (p *servingProcess) serve(
 	p.log.Info(event, "source", cfg.Source, "path", point, "revision", cfg.Client.Revision(),
 		"serving_pid", os.Getpid())
 
-	serving, stopServing := context.WithCancel(ctx)
+	serving, stopServing := context.WithCancel(p.stopping)
 	defer stopServing()
 	quiesced := make(chan bool, 1)
 	go func() {
@@ -259,7 +270,7 @@ func (p *servingProcess) serve(
 		m.Leave()
 		return err
 	}
-	if ctx.Err() != nil {
+	if p.stopping.Err() != nil {
 		p.log.Info("stopping; calls will fail until you mount again or unmount", "path", point)
 	}
 	stop, cancel := context.WithTimeout(context.Background(), p.stopTimeout)

@@ -311,11 +311,7 @@ func (s mountSession) Delete(_ context.Context, key string) error {
 
 func (s mountSession) Close() error {
 	var err error
-	code := s.current.stop(syscall.SIGTERM)
-	// A drop restarts the serving process, and a mount that is stopped before it has resumed exits with an error.
-	log := s.current.log()
-	wasRestarting := strings.LastIndex(log, "msg=restarting") > strings.LastIndex(log, "msg=resumed")
-	if code != 0 && (s.cfg.Writable || !wasRestarting) {
+	if code := s.current.stop(syscall.SIGTERM); code != 0 {
 		err = frontEndError(fmt.Sprint("the mount has exited with status ", code), false)
 	}
 	return errors.Join(err, s.Session.Close())

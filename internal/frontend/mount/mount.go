@@ -61,6 +61,7 @@ var ErrEmpty = errors.New("the source has no objects")
 // A Mount is a file system that this process serves.
 type Mount struct {
 	fs         *filesystem.FS
+	session    *Session
 	conn       *fuseconn.Conn
 	dispatcher *fuseconn.Dispatcher
 	log        *slog.Logger
@@ -94,6 +95,7 @@ func Start(ctx context.Context, session *Session, point Point, cfg Config) (*Mou
 	background, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	m := &Mount{
 		fs:         fs,
+		session:    session,
 		conn:       session.conn,
 		dispatcher: fs.NewDispatcher(session.conn),
 		log:        cfg.Logger,
@@ -287,5 +289,6 @@ func (m *Mount) drain(ctx context.Context) bool {
 // succeeded before, programs see the same effects as after a crash.
 func (m *Mount) Leave() {
 	m.conn.Leave()
+	m.session.send(message{Left: len(m.fs.DirtyKeys()) == 0}, nil)
 	m.cancel()
 }

@@ -92,6 +92,7 @@ func StandIn(log *slog.Logger) error {
 // watch periodically fails the requests of killed callers and sends a heartbeat to the supervisor.
 // One loop does both, so that the heartbeats stop and the process is replaced if the Conn is stuck.
 func (s *Session) watch(timeout time.Duration) {
+	s.send(message{}, nil) // the supervisor may be waiting to forward a signal
 	for range time.Tick(heartbeatInterval / 4) {
 		s.conn.EndWaits(timeout)
 		s.send(message{}, nil)
@@ -161,6 +162,18 @@ func (s *Session) attach(point Point, cfg Config) error {
 	copy(s.state.revision[:], cfg.Client.Revision())
 	copy(s.state.timeline[:], cfg.Client.Timeline())
 	copy(s.state.point[:], point.path)
+	return nil
+}
+
+// Abandon returns the result of ending a mount that this process has not been able to resume, for the
+// given reason. That is no failure if the mount is read-only and no program is waiting for it.
+func (s *Session) Abandon(cause error) error {
+	switch {
+	case !s.state.readOnly:
+		return fmt.Errorf("stop: cannot tell whether writes were lost, because the mount has not resumed: %w", cause)
+	case !s.conn.Idle(0):
+		return fmt.Errorf("stop: programs were waiting for the mount to resume, and now get errors: %w", cause)
+	}
 	return nil
 }
 

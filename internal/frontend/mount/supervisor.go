@@ -51,6 +51,9 @@ import (
 // no file is locked or open for writing, other than for appending. It commits the appended bytes,
 // stops starting requests, and lets the running changes finish. Step 4 then has no change to fail.
 //
+// A request to stop that arrives during a restart goes to the new process, because only a serving
+// process can tell whether the mount has lost anything.
+//
 // For example, suppose that the serving process is killed while a job reads a sample, renames a
 // file and writes a checkpoint. The read is repeated, and the job notices only a delay. The rename
 // may or may not have reached the cluster, so it gets ESTALE. The kernel looks both names up again
@@ -117,6 +120,7 @@ const (
 // a heartbeat. After mounting, the process attaches the descriptor of /dev/fuse to a message.
 type message struct {
 	Ready bool       `json:"ready,omitempty"` // programs can use the mount
+	Left  bool       `json:"left,omitempty"`  // the process is leaving to be replaced, and discards no change
 	Exit  *ExitError `json:"exit,omitempty"`  // the mount ends, so the process must not be restarted
 }
 
@@ -173,6 +177,7 @@ var ErrLeft = errors.New("the mount's process is being replaced; try again")
 // An outcome is how a serving process has ended.
 type outcome struct {
 	ready bool
+	left  bool       // see message.Left
 	exit  *ExitError // nil unless the process has asked to end the mount
 	err   error      // the error from starting the process or waiting for it
 }
@@ -184,7 +189,8 @@ func (s *Supervisor) Run(ctx context.Context) error {
 	fallback := cmp.Or(s.Fallback, ownExecutable)
 	for first := !s.Resumed; ; first = false {
 		o := s.supervise(ctx, executable)
-		mayRestart := !s.stopping && (o.ready || !first)
+		// A process that was already leaving has not acted on the request to stop, so the next one must.
+		mayRestart := o.left || (!s.stopping && (o.ready || !first))
 		switch {
 		case o.exit == nil && s.leaving():
 			return ErrLeft
@@ -236,7 +242,6 @@ func (o outcome) backoff() time.Duration {
 // supervise runs one serving process until it exits or misses too many heartbeats. Meanwhile it
 // forwards signals to the process and handles the process's messages.
 func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcome) {
-	s.stopping = s.stopping || ctx.Err() != nil
 	cmd, control, err := s.start(executable)
 	if err != nil {
 		return outcome{err: err}
@@ -255,18 +260,19 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 	// A request to restart waits until the child process is ready to handle it. It must not be
 	// dropped, because a new version may have been installed since that process was started.
 	restart := false
+	// A request to stop waits for the process's first message. Until then, the signal could kill it.
+	listening, asked := false, false
 	for missed := 0; missed < maxMissedHeartbeats; {
 		select {
 		case <-ticker.C:
 			missed++
 		case <-canceled:
 			canceled = nil
-			// Stop the child process with SIGINT, because --ignore-sigterm makes it ignore SIGTERM.
-			s.forward(cmd.Process, os.Interrupt)
+			s.stopping = true
 		case <-leave:
 			leave = nil
 			if o.ready {
-				s.forward(cmd.Process, syscall.SIGHUP)
+				forward(cmd.Process, syscall.SIGHUP)
 			} else {
 				// The child process is still starting and has served no request, so killing it
 				// loses nothing.
@@ -276,7 +282,7 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 			if sig == syscall.SIGHUP {
 				restart = true
 			} else {
-				s.forward(cmd.Process, sig)
+				s.stopping = true
 			}
 		case r, ok := <-messages:
 			if !ok {
@@ -284,11 +290,16 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 				return o
 			}
 			missed = 0
+			listening = true
 			s.accept(r, &o)
 		}
-		if restart && o.ready {
+		switch {
+		case s.stopping && listening && !asked:
+			asked = true
+			forward(cmd.Process, os.Interrupt) // --ignore-sigterm makes the process ignore SIGTERM
+		case restart && o.ready && !s.stopping:
 			restart = false
-			s.forward(cmd.Process, syscall.SIGHUP)
+			forward(cmd.Process, syscall.SIGHUP)
 		}
 	}
 	// The process has missed too many heartbeats. Kill fails only if it has exited anyway.
@@ -301,8 +312,7 @@ func (s *Supervisor) supervise(ctx context.Context, executable string) (o outcom
 	return o
 }
 
-func (s *Supervisor) forward(p *os.Process, sig os.Signal) {
-	s.stopping = s.stopping || sig != syscall.SIGHUP
+func forward(p *os.Process, sig os.Signal) {
 	// Signal fails only if the process has exited, which the supervisor notices separately.
 	_ = p.Signal(sig)
 }
@@ -314,6 +324,9 @@ func (s *Supervisor) accept(r receivedMessage, o *outcome) {
 	if r.Ready {
 		o.ready = true
 		s.Ready()
+	}
+	if r.Left {
+		o.left = true
 	}
 	if r.Exit != nil {
 		o.exit = r.Exit
