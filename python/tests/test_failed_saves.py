@@ -302,6 +302,40 @@ def test_corrected_cell_of_a_notebook(fs, path, is_collected_first):
     assert fs.cat(path) == b"corrected"
 
 
+def test_older_file_does_not_excuse_an_unclosed_one(fs, path):
+    older, newer = fs.open(path, "wb"), fs.open(path, "wb")
+    older.write(OLD)
+    older.close()
+    del newer
+    assert_lost(fs, path, "never closed")
+
+
+def test_placeholder_does_not_excuse_an_unclosed_file(fs, path):
+    file = fs.open(path, "wb")
+    fs.pipe(path, OLD)
+    file.write(b"new")
+    del file
+    assert_lost(fs, path, "never closed")
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_loss_fails_a_child_that_imports_kvd_itself(fs, path, method, tmp_path):
+    (tmp_path / "job.py").write_text(f"""
+import multiprocessing, sys
+def save():
+    import fsspec
+    fsspec.filesystem("kvd").open({path!r}, "wb").write(b"new")
+if __name__ == "__main__":
+    child = multiprocessing.get_context({method!r}).Process(target=save)
+    child.start()
+    child.join()
+    sys.exit(child.exitcode)
+""")
+    result = subprocess.run([sys.executable, tmp_path / "job.py"], capture_output=True, text=True)
+    assert result.returncode == 1 and "never closed" in result.stderr, result.stderr
+    assert fs.cat(path) == OLD
+
+
 def test_unclosed_file_fails_the_next_checkpoint(fs, path):
     fs.open(path, "wb").write(b"new")
     with pytest.raises(kvd.InvalidError, match="never closed"):

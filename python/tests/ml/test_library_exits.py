@@ -81,6 +81,21 @@ except IndexError:
     assert fs.cat(path) == OLD
 
 
+def test_file_that_a_persistent_worker_leaves_open(fs, path):
+    script = """
+from torch.utils.data import DataLoader
+kept = []
+def save(_):
+    kept.append(fs.open(path, "wb"))
+options = dict(num_workers=1, persistent_workers=True, multiprocessing_context="fork")
+loader = DataLoader([0], collate_fn=save, **options)
+list(loader)
+"""
+    result = run(script, path)
+    assert result.returncode == 1 and "never closed" in result.stderr, result.stderr
+    assert fs.cat(path) == OLD
+
+
 READS = {
     "pyarrow": "import pyarrow.parquet as pq; pq.read_table(path, filesystem=fs)",
     "unfinished scan": "import pyarrow.dataset as d; d.dataset([path] * 30, filesystem=fs).head(1)",

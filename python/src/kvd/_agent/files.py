@@ -198,6 +198,7 @@ class Writer(AtomicFile):
       or else the process exits with status 1. If the file was never closed, opening another key for
       writing raises that error too, except in an `except` block.
     - Calling `abort`, or storing the key, settles the loss.
+    - In a data loader's worker whose main process has not imported kvd, `close` raises the loss.
     """
 
     version = 0
@@ -230,6 +231,7 @@ class Writer(AtomicFile):
         with self._use_connection() as connection:
             self._sender.write(connection, view)
             self._position += len(view)
+        self._written()
         return len(view)
 
     @property

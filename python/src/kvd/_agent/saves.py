@@ -14,13 +14,15 @@ but replaces nothing.
 
 `close` does not raise a loss, because that would skip the rest of a handler that may save the job.
 A child posts its losses in a ledger, so that they also fail the main process. If that process
-has not imported kvd, a worker fails its task instead.
+has not imported kvd, a worker fails its task instead. Only where kvd cannot do that, as in a
+loader's worker, does `close` raise.
 """
 
 from __future__ import annotations
 
 import contextlib
 import io
+import itertools
 import opcode
 import os
 import sys
@@ -61,11 +63,12 @@ class _Save:
     entry: Entry | None = None
     is_unclosed = False
     is_unheard = False  # whether only an exception can bring the loss to the program's notice
-    is_superseded = False  # whether the key has been stored since the file was opened
+    is_superseded = False  # whether a later save has stored the key since the last write
 
     def __init__(self, name: str, key: str = "") -> None:
         self.name = name  # see _full_name
         self.key = key
+        self.number = _next_number()
 
     @classmethod
     def adopt(cls, entry: Entry, fields: dict[str, Any]) -> None:
@@ -81,7 +84,7 @@ class _Save:
     def begin(self, file: AtomicFile) -> None:
         self.file = weakref.ref(file)
         _open[self] = self.describe_loss(*_UNCLOSED)
-        if processes.is_killed_when_done():  # so it will get no chance to report an open file
+        if processes.is_daemon():  # so it may get no chance to report an open file
             self._post(_open[self])
         if not sys.is_finalizing():
             on_normal_exit(_raise_at_exit)
@@ -117,6 +120,7 @@ class _Save:
 
 
 _ledger = Ledger("losses")
+_next_number = itertools.count().__next__
 _open: dict[_Save, str] = {}  # with the message for the case that nothing ever ends the file
 _lost: dict[_Save, str] = {}
 _posted: set[_Save] = set()  # a fork inherits files, but not their entries
@@ -212,10 +216,14 @@ class AtomicFile(_BinaryFile):
         """Report whether the file may be stored although the program has not closed it."""
         return False
 
+    def _written(self) -> None:
+        if self._save.is_superseded and not self._is_in_finalizer():
+            self._save.is_superseded = False
+
     def _stored(self) -> None:
         self._save.settle()
         if self.mode != "ab":
-            _settle({self._save.name})
+            _settle({self._save.name}, self._save.number)
 
     def _failed(self, error: BaseException) -> None:
         """Note that a call raises `error`, after which the file cannot be stored."""
@@ -256,6 +264,7 @@ class AtomicFile(_BinaryFile):
 
     def _discard_unclosed(self) -> None:
         if self._save.is_superseded:  # as when a notebook's corrected cell has stored the file
+            log.warning("discarding an unclosed %r: the key has been stored again", self.name)
             self._save.settle()
         self._save.is_unclosed = True
         self._discard(*(_UNCOMMITTED if self.closed else _UNCLOSED))
@@ -269,7 +278,7 @@ class AtomicFile(_BinaryFile):
 
 def note_stored(pool: Pool, keys: Iterable[bytes]) -> None:
     """Settle the losses of keys that have just been given new values."""
-    _settle({_full_name(pool, key) for key in keys})
+    _settle({_full_name(pool, key) for key in keys}, _next_number())
 
 
 def note_discarded(pool: Pool, key: bytes, error: BaseException) -> None:
@@ -303,9 +312,11 @@ def _full_name(pool: Pool, key: bytes) -> str:
     return (pool.url or f"{pool.cluster}/{pool.namespace}/") + decode_key(key)
 
 
-def _settle(names: set[str]) -> None:
+def _settle(names: set[str], number: int) -> None:
+    """Note that the save with this number has stored some keys."""
     for save in list(_open):
-        save.is_superseded = save.is_superseded or save.name in names
+        if save.name in names and save.number < number:
+            save.is_superseded = True
     for save in list(_lost):
         if save.name in names:
             save.settle()

@@ -90,7 +90,7 @@ class _AfterHandlers:
     def __del__(self) -> None:
         # Since Python 3.12, multiprocessing itself drops and runs the handlers in a forked child.
         # That child has not ended yet, and its threads may still be saving.
-        if not (_is_forked and sys._getframe().f_back):
+        if not (sys._getframe().f_back and (_is_forked or processes.current_child())):
             _end_interpreter()
 
 

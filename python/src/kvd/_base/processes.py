@@ -20,7 +20,7 @@ def current_child() -> Any:
 def is_worker() -> bool:
     """Report whether this process runs the tasks of a pool, an executor or a data loader."""
     # The executors of the standard library and of joblib give their workers' function this name.
-    return _is_daemon() or _target_name().endswith("._process_worker")
+    return is_daemon() or _target_name().endswith("._process_worker")
 
 
 def is_loader_worker() -> bool:
@@ -31,7 +31,7 @@ def is_loader_worker() -> bool:
 
 def is_killed_when_done() -> bool:
     """Report whether this process ends by its parent's SIGTERM, as after `with Pool()`."""
-    return _is_daemon() and not is_loader_worker()
+    return is_daemon() and not is_loader_worker()
 
 
 def check_before_results(check: Callable[[], None]) -> bool:
@@ -52,7 +52,8 @@ def check_before_results(check: Callable[[], None]) -> bool:
     return True
 
 
-def _is_daemon() -> bool:
+def is_daemon() -> bool:
+    """Report whether the parent may end this process by SIGTERM."""
     # torch.multiprocessing.spawn waits for its ranks and checks them, even with daemon=True.
     child = current_child()
     return bool(child and child.daemon) and _target_name() != "torch.multiprocessing.spawn._wrap"
