@@ -66,6 +66,7 @@ type Attributes struct {
 	ETag string
 	// GatewayETag is the entity tag that kvd-s3 gave the contents when they were written through it,
 	// such as their MD5 hash. Only a write with the same contents may inherit it. Origins do not store it.
+	// In a stored value it can end with the time of the commit; see [SplitGatewayETag].
 	GatewayETag string
 }
 

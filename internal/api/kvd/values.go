@@ -35,6 +35,8 @@ type Info struct {
 	// if that is S3 and has the value. It is set only on request, and only if GatewayETag is empty.
 	GatewayETag string
 	S3ETag      string
+	// CommitTime is when the cluster stored the value. It is zero unless the writer has chosen ModTime.
+	CommitTime time.Time
 }
 
 // The names in Info.Headers. They and their values are those of S3, whatever the origin is.
@@ -94,9 +96,10 @@ type Item struct {
 	// Handle makes Client.GetMany read this version of an origin object and no other. It is opaque,
 	// and valid in any Client of the namespace. It is empty in a replicated namespace.
 	Handle []byte
-	// GatewayETag and S3ETag are as in [Info].
+	// GatewayETag, S3ETag and CommitTime are as in [Info].
 	GatewayETag string
 	S3ETag      string
+	CommitTime  time.Time
 }
 
 // Skipped is the internal form of client.Skipped.

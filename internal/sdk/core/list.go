@@ -175,6 +175,7 @@ func (c *Client) itemOf(it object.Item) kvd.Item {
 
 		GatewayETag: it.GatewayETag,
 		S3ETag:      c.objects.S3ETagOf(it),
+		CommitTime:  object.Time(it.CommitTime),
 	}
 }
 
@@ -213,6 +214,7 @@ func (c *Client) readValues(ctx context.Context, items []kvd.Item, opt ReadOptio
 				it.ETag = ""
 				it.GatewayETag = ""
 				it.S3ETag = ""
+				it.CommitTime = time.Time{}
 			}
 			it.Value = v.Data
 			it.Version = v.Version

@@ -18,7 +18,9 @@ type Info = kvd.Info
 func setAttributes(info *Info, encoded string) {
 	attributes, _ := layout.DecodeAttributes([]byte(encoded)) // validated before they were stored
 	info.ETag = cmp.Or(attributes.ETag, info.ETag)
-	info.GatewayETag = attributes.GatewayETag
+	etag, committed := layout.SplitGatewayETag(attributes.GatewayETag)
+	info.GatewayETag = etag
+	info.CommitTime = Time(committed)
 	info.ContentType = attributes.ContentType
 	info.Metadata = attributes.Metadata
 	info.Headers = attributes.Headers

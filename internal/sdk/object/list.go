@@ -13,6 +13,7 @@ import (
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/read"
 	"github.com/kvd-io/kvd/origin"
+	"github.com/kvd-io/kvd/storage/layout"
 )
 
 // Only after the caller has finished the first page of a listing does the client request larger
@@ -94,6 +95,7 @@ type Item struct {
 	Expiry, ModTime int64 // Unix milliseconds, or zero
 	ETag            string
 	GatewayETag     string
+	CommitTime      int64  // Unix milliseconds; zero unless the writer has chosen ModTime
 	Handle          []byte // set in a revision; see Batch.Add
 	WriteOrder      uint64 // zero unless written through a namespace that writes back
 	Dirty           bool   // the key has a change that the origin lacks
@@ -179,6 +181,7 @@ func (q Query) filter(page []Item) []Item {
 }
 
 func listedItem(it *kvdv1.ListResponse_Item) Item {
+	gatewayETag, committed := layout.SplitGatewayETag(it.GetGatewayEtag())
 	return Item{
 		Key:      it.GetKey(),
 		Value:    it.GetValue(),
@@ -190,7 +193,8 @@ func listedItem(it *kvdv1.ListResponse_Item) Item {
 		ETag:     it.GetEtag(),
 		Dirty:    it.GetDirty(),
 
-		GatewayETag:   it.GetGatewayEtag(),
+		GatewayETag:   gatewayETag,
+		CommitTime:    committed,
 		originVersion: string(it.GetOriginVersion()),
 	}
 }

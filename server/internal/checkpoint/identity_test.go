@@ -77,6 +77,7 @@ func TestReaderFollowsARenamedObject(t *testing.T) {
 		require.Zero(t, w.Parts.Load())
 		got := w.Stat("c")
 		want.Version = readers[0].Info().Version
+		want.CommitTime = readers[0].Info().CommitTime
 		require.Equal(t, want, got)
 
 		data, err := io.ReadAll(readers[0])

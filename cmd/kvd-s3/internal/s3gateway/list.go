@@ -107,7 +107,7 @@ func (p page) entries(e keyEncoding) (objects []s3response.Object, prefixes []ty
 			Key:          key,
 			Size:         aws.Int64(item.Size),
 			ETag:         quote(etagOfItem(item)),
-			LastModified: aws.Time(httpTime(item.ModTime)),
+			LastModified: aws.Time(lastModified(kvd.Info{CommitTime: item.CommitTime, ModTime: item.ModTime})),
 			StorageClass: types.ObjectStorageClassStandard,
 		})
 	}

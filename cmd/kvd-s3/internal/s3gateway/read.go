@@ -78,13 +78,17 @@ func (r *request) selectBytes(
 	return s, err
 }
 
+// lastModified returns the time of an object's commit. A rename keeps the modification time, and programs such as
+// s5cmd sync would take the new object for the one that they have.
+func lastModified(info kvd.Info) time.Time { return httpTime(cmp.Or(info.CommitTime, info.ModTime)) }
+
 func checkConditions(info kvd.Info, conditions backend.PreConditions) error {
 	if t := conditions.IfUnmodeSince; t != nil {
 		// versitygw's comparison is strict, but an object is unmodified since its own time.
 		conditions.IfUnmodeSince = aws.Time(t.Add(time.Nanosecond))
 	}
 	etag := etagFor(info, conditions.IfMatch, conditions.IfNoneMatch)
-	return backend.EvaluatePreconditions(etag, httpTime(info.ModTime), conditions)
+	return backend.EvaluatePreconditions(etag, lastModified(info), conditions)
 }
 
 func (bucketBackend) HeadObject(ctx context.Context, in *s3.HeadObjectInput) (*s3.HeadObjectOutput, error) {
@@ -176,7 +180,7 @@ func describe(info kvd.Info, s selection) *s3.GetObjectOutput {
 		ContentLength:      &s.length,
 		ContentRange:       s.contentRange,
 		ETag:               quote(s.etag),
-		LastModified:       aws.Time(httpTime(info.ModTime)),
+		LastModified:       aws.Time(lastModified(info)),
 		StorageClass:       cmp.Or(types.StorageClass(info.Headers[kvd.HeaderStorageClass]), types.StorageClassStandard),
 		TagCount:           tagCount,
 		ContentType:        aws.String(cmp.Or(info.ContentType, defaultContentType)),

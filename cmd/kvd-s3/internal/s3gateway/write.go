@@ -306,7 +306,7 @@ func (r *request) delete(c *core.Client, key string, conditions backend.ObjectDe
 		conditions.IfMatch = nil
 	}
 	etag := etagFor(info, conditions.IfMatch)
-	if err := backend.EvaluateObjectDeletePreconditions(etag, info.ModTime, info.Size, conditions); err != nil {
+	if err := backend.EvaluateObjectDeletePreconditions(etag, lastModified(info), info.Size, conditions); err != nil {
 		return err
 	}
 	_, err = c.Delete(r.ctx, []byte(key), core.IfVersion(info.Version))

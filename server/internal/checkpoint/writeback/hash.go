@@ -22,7 +22,8 @@ func hashOf(a layout.Attributes) []byte {
 	// A copy has the ETag and the headers of its source, and the ETags of such objects only look like hashes.
 	usesKMS := strings.HasPrefix(a.Headers[layout.Encryption], "aws:kms")
 	inDirectoryBucket := a.Headers[layout.StorageClass] == "EXPRESS_ONEZONE"
-	hash, err := hex.DecodeString(a.GatewayETag)
+	etag, _ := layout.SplitGatewayETag(a.GatewayETag)
+	hash, err := hex.DecodeString(etag)
 	if err != nil || len(hash) != md5.Size || usesKMS || inDirectoryBucket {
 		return nil
 	}

@@ -26,6 +26,20 @@ func checkAttributes(req attributesRequest) (layout.Attributes, error) {
 	return attributes, nil
 }
 
+// storedAttributes returns the encoded attributes to store for a put. They have the time of the commit if the
+// writer has chosen the modification time, and never one that an older client has copied from another value.
+func (s *Service) storedAttributes(req attributesRequest, attributes layout.Attributes) []byte {
+	var committed int64
+	if req.GetModifiedUnixMs() != 0 {
+		committed = s.nowMs()
+	}
+	stored := attributes.WithCommitTime(committed)
+	if stored.GatewayETag == attributes.GatewayETag {
+		return req.GetAttributes()
+	}
+	return stored.Encode()
+}
+
 // describeInline answers a request with OmitValue set without reading the value's data. The caller
 // must have passed the read barrier in the given term. It returns nil for a large value, whose
 // manifest (its list of chunks) must be read to describe it.

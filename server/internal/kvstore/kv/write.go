@@ -190,7 +190,7 @@ func (s *Service) newPutOp(p auth.Principal, ns *kvdv1.NamespaceInfo, req *kvdv1
 		Immutable:      ns.GetImmutable(),
 		Evictable:      ns.GetEvict(),
 		Owner:          p.Owner(),
-		Attributes:     req.GetAttributes(),
+		Attributes:     s.storedAttributes(req, attributes),
 		ModifiedUnixMs: req.GetModifiedUnixMs(),
 		LockedAt:       req.GetLockedAt(),
 	}
