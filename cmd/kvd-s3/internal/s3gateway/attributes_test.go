@@ -159,7 +159,7 @@ func TestRenameCopiesInsideTheBucket(t *testing.T) {
 	sdk := c.dial(t, "runs")
 	for _, canCopy := range []bool{true, false} {
 		c.origin.SetFaults(s3test.Faults{NoCopy: !canCopy})
-		data := randomBytes(mib)
+		data := randomBytes(2 * mib) // The client copies a small object itself.
 		dir := fmt.Sprint(canCopy, "/")
 		c.objects.PutWithHeader(dir+"a", data, taggedAttributes())
 		before := c.origin.Counts()
