@@ -162,7 +162,8 @@ func (d *Directory) CheckCopies(shard uint32, needed []*kvdv1.Piece) error {
 		case fsm.SyncedCopies(p) < int(p.GetRequiredCopies()):
 			problem = "has lost a copy, which has not been replaced yet; run kvctl cluster health"
 		case awaitsRevocation[i]:
-			problem = "is on a node that has not answered the shard's leader yet; try again"
+			problem = "is on a node that has not answered the shard's leader yet, and is being copied to another; " +
+				"if this goes on, start the nodes that are down, or make room on the others"
 		default:
 			continue
 		}
