@@ -130,23 +130,29 @@ func (o *Origin) CheckMark(ctx context.Context) error {
 	return cmp.Or(errs...)
 }
 
-// Ping looks up the newest required mark, so that [Origin.Fault] is up to date although nobody uses the origin. If
+// Ping looks up a required mark, so that [Origin.Fault] is up to date although nobody uses the origin. If
 // the origin is failing already, Ping sends nothing, and only keeps the monitor probing.
 func (o *Origin) Ping(ctx context.Context) {
 	ctx = inBackground(ctx)
-	dirs := o.markedDirs()
-	dir := dirs[len(dirs)-1]
-	key := dir + markKey(o.mark.idOf(dir))
-	if !o.monitor.takeOver(o.probeOfKey(ctx, key)) {
-		_ = o.statMark(ctx, key) // The monitor has seen the outcome.
+	stat := func(ctx context.Context) (err error) {
+		// The access to a finished job's directory may have been withdrawn, which is no fault of the origin.
+		for _, dir := range o.pingedDirs() {
+			_, err = o.driver.Stat(ctx, dir+markKey(o.mark.idOf(dir)))
+			if !errors.Is(err, ErrDenied) && !errors.Is(err, ErrTransient) {
+				break
+			}
+		}
+		return err
+	}
+	if probe := o.probeOperation(ctx, stat); !o.monitor.takeOver(probe) {
+		_ = o.retry(ctx, "", o.readOperation(stat), probe) // The monitor has seen the outcome.
 	}
 }
 
-func (o *Origin) statMark(ctx context.Context, key string) error {
-	return o.request(ctx, key, func(ctx context.Context) error {
-		_, err := o.driver.Stat(ctx, key)
-		return err
-	})
+// pingedDirs returns the newest marked directory, and then the oldest if that is another one.
+func (o *Origin) pingedDirs() []string {
+	dirs := o.markedDirs()
+	return slices.Compact([]string{dirs[len(dirs)-1], dirs[0]})
 }
 
 // checkMark checks the mark that a write of the named object requires.
@@ -159,7 +165,10 @@ func (o *Origin) checkMark(ctx context.Context, name string) error {
 	began := time.Now()
 	id := o.mark.idOf(dir)
 	key := dir + markKey(id)
-	err := o.statMark(ctx, key)
+	err := o.request(ctx, key, func(ctx context.Context) error {
+		_, err := o.driver.Stat(ctx, key)
+		return err
+	})
 	inBucket := o.location.Bucket != ""
 	switch {
 	case err == nil && inBucket:

@@ -135,11 +135,16 @@ func (m *monitor) takeOver(probe operation) bool {
 	return m.failure != nil
 }
 
+// adoptLocked makes probe the one that decides when the failure has ended. A background check does not displace
+// the probe of a client, because a bucket may serve its marks and deny its data.
 func (m *monitor) adoptLocked(probe operation) {
-	m.probe = probe
 	m.wanted = time.Now()
-	if !probe.background {
+	switch {
+	case !probe.background:
+		m.probe = probe
 		m.needed = m.wanted
+	case time.Since(m.needed) >= forgetAfter:
+		m.probe = probe
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -21,6 +22,7 @@ import (
 type idleFixture struct {
 	*servertest.WritableFixture
 	fault    atomic.Pointer[func(context.Context) error] // answers the bucket's requests, if set
+	denied   atomic.Pointer[string]                      // a prefix of keys, if set
 	requests atomic.Int64
 }
 
@@ -29,10 +31,13 @@ func withIdleCluster(t *testing.T, jobs int, f func(*testing.T, *idleFixture)) {
 	servertest.Virtual(t, func(t *testing.T) {
 		c := &idleFixture{}
 		var bucket s3test.Memory
-		store := bucket.Store("lab", func(ctx context.Context, _ s3test.Request, serve func() error) error {
+		store := bucket.Store("lab", func(ctx context.Context, r s3test.Request, serve func() error) error {
 			c.requests.Add(1)
 			if fault := c.fault.Load(); fault != nil {
 				return (*fault)(ctx)
+			}
+			if prefix := c.denied.Load(); prefix != nil && strings.HasPrefix(r.Key, *prefix) {
+				return deny(ctx)
 			}
 			return serve()
 		})
@@ -41,20 +46,26 @@ func withIdleCluster(t *testing.T, jobs int, f func(*testing.T, *idleFixture)) {
 		})
 		c.Ctx = t.Context()
 		for i := range jobs {
-			cfg := c.ClientConfig
-			cfg.Namespace = fmt.Sprintf("s3://lab/job-%d/", i)
-			cfg.Writable = true
-			c.Grant(cfg.Namespace)
-			job, err := core.Dial(c.Ctx, cfg)
-			require.NoError(t, err)
-			_, err = job.Put(c.Ctx, []byte("final.pt"), []byte("weights"))
-			require.NoError(t, err)
-			require.NoError(t, job.Flush(c.Ctx, nil, nil))
-			require.NoError(t, job.Close())
+			url := fmt.Sprintf("s3://lab/job-%d/", i)
+			c.Grant(url)
+			c.runJob(url)
 		}
 		time.Sleep(35 * time.Second) // until the nodes have made their first periodic check of the marks
 		f(t, c)
 	})
+}
+
+// runJob saves a file under a URL, and waits for its upload.
+func (c *idleFixture) runJob(url string) {
+	cfg := c.ClientConfig
+	cfg.Namespace = url
+	cfg.Writable = true
+	job, err := core.Dial(c.Ctx, cfg)
+	require.NoError(c.T, err)
+	_, err = job.Put(c.Ctx, []byte("final.pt"), []byte("weights"))
+	require.NoError(c.T, err)
+	require.NoError(c.T, job.Flush(c.Ctx, nil, nil))
+	require.NoError(c.T, job.Close())
 }
 
 // requestsInAMinute returns the number of requests that the bucket gets in the next minute.
@@ -92,6 +103,8 @@ func TestIdleClusterRarelyAsksItsBucket(t *testing.T) {
 	const nodes, pingsPerMinute = 3, 13
 	withIdleCluster(t, 4, func(t *testing.T, c *idleFixture) {
 		require.LessOrEqual(t, c.requestsInAMinute(), int64(nodes*pingsPerMinute), "for all namespaces together")
+		c.fault.Store(new(deny))
+		require.LessOrEqual(t, c.requestsInAMinute(), int64(nodes*(pingsPerMinute+1)), "once all of them are denied")
 	})
 	withIdleCluster(t, 1, func(t *testing.T, c *idleFixture) {
 		c.fault.Store(new(deny))
@@ -100,6 +113,36 @@ func TestIdleClusterRarelyAsksItsBucket(t *testing.T) {
 		time.Sleep(time.Minute)
 		require.LessOrEqual(t, c.requestsInAMinute(), int64(nodes*pingsPerMinute), "while it is denied")
 		require.Equal(t, []uint64{1, 2, 3}, failingNodes(c.WritableFixture))
+	})
+}
+
+func TestDeniedDirectoryOfAFinishedJobIsHealthy(t *testing.T) {
+	withIdleCluster(t, 0, func(t *testing.T, c *idleFixture) {
+		c.runJob("s3://lab/first/")
+		c.runJob("s3://lab/last/")
+		for _, dir := range []string{"first/", "last/"} {
+			c.denied.Store(&dir)
+			time.Sleep(15 * time.Second)
+			require.Empty(t, failingNodes(c.WritableFixture), dir)
+		}
+		c.denied.Store(new(""))
+		time.Sleep(15 * time.Second)
+		require.NotEmpty(t, failingNodes(c.WritableFixture))
+	})
+}
+
+func TestPingsHideNoDenialOfReads(t *testing.T) {
+	withIdleCluster(t, 0, func(t *testing.T, c *idleFixture) {
+		c.runJob("s3://lab/run/")
+		reader := c.Dial("s3://lab/")
+		c.denied.Store(new("data/"))
+		_, err := reader.Get(c.Ctx, []byte("data/sample"))
+		require.Error(t, err)
+		time.Sleep(4 * time.Second)
+		failing := failingNodes(c.WritableFixture)
+		require.NotEmpty(t, failing)
+		time.Sleep(15 * time.Second)
+		require.Equal(t, failing, failingNodes(c.WritableFixture))
 	})
 }
 

@@ -3,6 +3,7 @@ package writeback
 import (
 	"cmp"
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -16,8 +17,9 @@ const pingInterval = 5 * time.Second
 // pingOrigins lets the cluster's health show that an origin is down or denied before a save fails,
 // until ctx is done.
 //
-// Requests cost money, so their number does not grow with the number of nodes or namespaces. Only
-// the replicas of a namespace's queue take part, and the namespaces of one bucket take turns.
+// Requests cost money, so the number of pings does not grow with the number of nodes or namespaces.
+// Only the replicas of a namespace's queue take part, and the namespaces of one bucket take turns.
+// One that is failing keeps its turn, because each further one would begin to probe the bucket too.
 func (s *Service) pingOrigins(ctx context.Context) {
 	for turn := 0; syncutil.Sleep(ctx, pingInterval); turn++ {
 		var pings sync.WaitGroup
@@ -25,7 +27,11 @@ func (s *Service) pingOrigins(ctx context.Context) {
 			pings.Go(func() {
 				ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 				defer cancel()
-				origins[turn%len(origins)].Ping(ctx)
+				next := slices.IndexFunc(origins, func(o *origin.Origin) bool { return o.Fault() != nil })
+				if next < 0 {
+					next = turn % len(origins)
+				}
+				origins[next].Ping(ctx)
 			})
 		}
 		pings.Wait()
