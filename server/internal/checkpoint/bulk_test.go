@@ -80,3 +80,23 @@ func TestGroupThatBeginsWithATouchFollowsEarlierWrites(t *testing.T) {
 		assert.Equal(w, "data|done", w.waves("step/"))
 	})
 }
+
+// The changes of a wave leave the queue in a few log entries.
+func TestFlushEndsWithItsWave(t *testing.T) {
+	withWaves(t, func(w *waveFixture) {
+		w.put("first")
+		w.flush()
+		released := make(chan struct{})
+		w.route.Store(new(func(r s3test.Request) {
+			if r.Op == s3test.OpPut {
+				<-released
+			}
+		}))
+		w.putConcurrently("step/", 30)
+		time.Sleep(4 * roundTrip) // until all puts are in flight
+		time.AfterFunc(roundTrip, func() { close(released) })
+		start := time.Now()
+		w.flush()
+		assert.Less(w, time.Since(start), 2*roundTrip)
+	})
+}

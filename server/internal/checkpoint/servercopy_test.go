@@ -140,6 +140,7 @@ func TestCommandCopiesALargeFileInTheBucket(t *testing.T) {
 				defer command.Close()
 				var last atomic.Pointer[s3test.Request]
 				w.route.Store(new(func(r s3test.Request) {
+					assert.False(w, r.Op == s3test.OpPut && r.Key == "run-b/model", "the bytes were uploaded")
 					if previous := last.Swap(&r); r.Op == s3test.OpComplete {
 						assert.Equal(w, s3test.OpPutPart, previous.Op, "no inspection delays the completion")
 					}

@@ -11,6 +11,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/objecturl"
+	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/server/internal/kvstore/fsm"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
@@ -19,6 +20,8 @@ import (
 const (
 	// maxWait is how long GetBacklog waits for the requested changes to reach the origin.
 	maxWait = 200 * time.Millisecond
+	// pausePerChange, times the number of changes that are left, is the time between two checks of that wait.
+	pausePerChange = 50 * time.Microsecond
 	// leaderTimeout is how long a node looks for the leader of the shard with a namespace's upload
 	// queue.
 	leaderTimeout = 3 * time.Second
@@ -193,11 +196,12 @@ func awaitUploads(ctx context.Context, shard *fsm.Shard, queue fsm.Queue, prefix
 		if changes == 0 {
 			return
 		}
-		// Each change takes about one log entry to leave the queue, so the loop sleeps for half as
-		// many entries as there are changes. If every flush woke for every entry, the leader's work
-		// would grow with the product of the two.
-		entries := max(uint64(changes)/2, 1)
-		_ = shard.WaitApplied(ctx, applied+entries) // WaitApplied fails only if ctx is done
+		_ = shard.WaitApplied(ctx, applied+1) // WaitApplied fails only if ctx is done
+		// If every flush woke for every entry, the leader's work would grow with the product of the two. The
+		// pause is not counted in entries, because one entry can finish a whole wave.
+		if left, _ := totalSize(queue.Directories(prefix, through)); left > 0 {
+			syncutil.Sleep(ctx, time.Duration(left)*pausePerChange)
+		}
 	}
 }
 
