@@ -3,6 +3,7 @@ package object
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -236,13 +237,9 @@ func followLog(writes []writtenItem) {
 	}
 }
 
-// writeIDs implements writeIDFinder. It asks the leader of the upload queue. A client that does not
-// write gets empty IDs, because its namespace may have no queue.
+// writeIDs implements writeIDFinder. It asks the leader of the upload queue's shard.
 func (f *liveFinder) writeIDs(ctx context.Context, keys [][]byte) ([]keyWriteIDs, error) {
 	namespace := f.cluster.Namespace()
-	if !namespace.WritesBack {
-		return make([]keyWriteIDs, len(keys)), nil
-	}
 	_, shard := namespace.HashKey(layout.WatermarkKey(namespace.ID))
 	call := session.LeaderCall{Cluster: f.cluster, Shard: shard, Op: "read the order of writes", Bulk: true}
 	var ids []keyWriteIDs
@@ -263,6 +260,11 @@ func (f *liveFinder) writeIDs(ctx context.Context, keys [][]byte) ([]keyWriteIDs
 			}
 			return nil
 		})
+		// The previous version of a node does not answer for a namespace without a queue. A reader can also
+		// do without a quorum, and then has only the objects' times.
+		if errors.Is(err, kvd.ErrUnavailable) && !errors.Is(err, kvd.ErrOrigin) && !namespace.WritesBack {
+			return make([]keyWriteIDs, len(keys)), ctx.Err()
+		}
 		if err != nil {
 			return nil, err
 		}

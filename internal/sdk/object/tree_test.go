@@ -33,6 +33,7 @@ type treeFixture struct {
 	rng    *rand.Rand
 	bucket *s3test.Memory
 	config core.Config
+	direct *core.DirectConfig
 	client *core.Client
 
 	mu         sync.Mutex
@@ -66,9 +67,10 @@ func newTreeFixture(t *testing.T, direct bool) *treeFixture {
 		return serve()
 	})
 	w.bucket.Watch(w.check)
+	noCache := func(context.Context) (*core.Client, error) { return nil, object.ErrNoCache }
+	w.direct = &core.DirectConfig{Store: store, Changed: func(string) {}, DialCache: noCache}
 	if direct {
-		noCache := func(context.Context) (*core.Client, error) { return nil, object.ErrNoCache }
-		w.config.Direct = &core.DirectConfig{Store: store, Changed: func(string) {}, DialCache: noCache}
+		w.config.Direct = w.direct
 	} else {
 		w.config = servertest.StartWritableWithConfig(t, 1, 0, func(cfg *server.Config) {
 			cfg.Stores = append(cfg.Stores, store)
@@ -267,6 +269,30 @@ func TestCopyDelaysTheMarkerOfAnotherProgram(t *testing.T) {
 		require.NoError(w, err)
 		w.takeChanges()
 		require.Len(w, w.bucket.Keys("ours/"), len(shardNames)+1)
+	})
+}
+
+// The cluster has no record of these files, so only their write IDs tell their order.
+func TestCopyFromAReaderKeepsTheRecordedOrder(t *testing.T) {
+	servertest.Virtual(t, func(t *testing.T) {
+		w := newTreeFixture(t, false)
+		writer := w.client
+		defer func() { _ = writer.Close() }()
+		w.config.Writable = false
+		reader := w.dial()
+		defer func() { _ = reader.Close() }()
+		w.config = core.Config{Config: kvd.Config{Namespace: servertest.BucketURL, Writable: true}}
+		w.config.Direct = w.direct
+		w.client = w.dial()
+		defer func() { _ = w.client.Close() }()
+		w.save("step/", "DONE", "weights")
+
+		_, err := writer.CopyTree(t.Context(), reader, core.Tree{Source: "step/", Target: "best/"}, core.TreeOptions{})
+		require.NoError(t, err)
+		items, _, err := writer.ListInWriteOrder(t.Context(), []byte("best/"), nil)
+		require.NoError(t, err)
+		require.Equal(t, "best/DONE", string(items[len(shardNames)].Key))
+		require.EqualValues(t, 2, items[len(shardNames)].WriteOrder, "the shards form one wave")
 	})
 }
 
