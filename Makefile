@@ -284,7 +284,7 @@ chaos: ## inject disk faults and check that deliberately broken variants are cau
 	$(GO) vet -tags $(TAGS),e2e,chaos ./cmd/kvd ./internal/base/chaos ./test/... ./jepsen/... ./server ./server/internal/kvstore
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 $(TEST_FLAGS) ./internal/base/chaos ./test/framework/faults $(JEPSEN_PKGS)
 	@$(GOTEST) -tags $(TAGS),chaos -count=1 -run '^Test(Control$$|DiskFault|ChaosBreak)' $(TEST_FLAGS) \
-		./server/internal/kvstore ./jepsen/sim ./test/jobsim ./cmd/kvd ./internal/sdk/core
+		./server/internal/kvstore ./jepsen/sim ./test/jobsim ./cmd/kvd ./internal/sdk/object
 
 jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control rollback-unbounded,rollback-intransitive,fenced-by-key,resolved-loss-forgotten,append-resolves-loss
