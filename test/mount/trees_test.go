@@ -92,6 +92,7 @@ func mountTrees(t *testing.T) treeFrontEnd {
 // call, which is then repeated.
 func TestTrees(t *testing.T) {
 	testutil.Slow(t)
+	seed := testutil.Seed(t)
 	for _, name := range []string{"cluster", "direct"} {
 		t.Run(name, func(t *testing.T) {
 			b := newBucket(t)
@@ -125,15 +126,15 @@ func TestTrees(t *testing.T) {
 				"fsspec": pythonTrees("fsspec"),
 				"mount":  mountTrees(t),
 			} {
-				t.Run(frontEnd, func(t *testing.T) { moveCheckpoint(t, b, observer, frontEnd+"/", call) })
+				t.Run(frontEnd, func(t *testing.T) { moveCheckpoint(t, seed, b, observer, frontEnd+"/", call) })
 			}
 		})
 	}
 }
 
-func moveCheckpoint(t *testing.T, b *bucket, observer *core.Client, root string, frontEnd treeFrontEnd) {
+func moveCheckpoint(t *testing.T, seed uint64, b *bucket, observer *core.Client, root string, frontEnd treeFrontEnd) {
 	const marker = ".metadata"
-	rng := rand.New(rand.NewPCG(testutil.Seed(t), 0))
+	rng := rand.New(rand.NewPCG(seed, 0))
 	local := tempDir(t) + "/"
 	files := map[string]string{marker: "complete", "large": random(2 * mib)}
 	for i := range 3 + rng.IntN(4) {
