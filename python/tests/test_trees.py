@@ -184,3 +184,48 @@ def test_fsspec_copies_files_of_unknown_order_together(url, wave_sizes, store, k
     fs = fsspec.filesystem("kvd", writable=url)
     fs.copy(f"file://{store}/{key}", f"{url}/copy", recursive=True)
     assert wave_sizes("copy/") == [5]
+
+
+def test_repeated_copy_with_attributes_writes_nothing(runs, url):
+    for name in "a", "done":
+        runs.put(f"step/{name}", b"data")
+    fs = fsspec.filesystem("kvd", writable=url)
+    listings = []
+    for _ in range(2):
+        fs.copy(f"{url}/step/", f"{url}/best/", recursive=True, content_type="a/b")
+        listings.append([info.version for info in runs.list("best/")])
+    assert listings[0] == listings[1]
+
+
+def test_fsspec_finishes_a_move_of_which_one_file_is_left(runs, url):
+    for name in "a", "done":
+        runs.put(f"step/{name}", b"data")
+    runs.copy_prefix("step/", "best/")
+    runs.delete("step/done")
+    fsspec.filesystem("kvd", writable=url).mv(f"{url}/step/*", f"{url}/best/", recursive=True)
+    assert not any(runs.list("step/"))
+    assert newest(runs, "best/") == "best/done"
+
+
+def test_fsspec_moves_metadata_onto_equal_bytes(client, runs, url, key):
+    client.put(f"{key}/a", b"data", metadata={"k": "v"})
+    runs.put("a", b"data")
+    fsspec.filesystem("kvd", writable=url).mv(f"default/{key}/a", f"{url}/a")
+    assert runs.stat("a", attributes=True).metadata == {"k": "v"}
+
+
+def test_fsspec_uploads_the_descriptors_of_its_own_process(runs, url, tmp_path):
+    write_files(tmp_path, {"a": b"named"})
+    with open(tmp_path / "a", "rb") as named, open(os.memfd_create("b"), "wb", 0) as unnamed:
+        unnamed.write(b"unnamed")
+        paths = [f"/dev/fd/{file.fileno()}" for file in (named, unnamed)]
+        fsspec.filesystem("kvd", writable=url).put(paths, [f"{url}/a", f"{url}/b"])
+    assert contents(runs, "") == {"a": b"named", "b": b"unnamed"}
+
+
+def test_fsspec_creates_a_directory_only_once(url, tmp_path):
+    write_files(tmp_path, CHECKPOINT)
+    fs = fsspec.filesystem("kvd", writable=url)
+    fs.put(f"{tmp_path}/", f"{url}/step", recursive=True, mode="create")
+    with pytest.raises(FileExistsError):
+        fs.put(f"{tmp_path}/", f"{url}/step", recursive=True, mode="create")

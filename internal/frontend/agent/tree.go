@@ -19,8 +19,9 @@ import (
 const treeReportInterval = 100 * time.Millisecond
 
 type treeArgs struct {
-	Call    string // "upload", "copy", "rename" or "delete"
-	Literal bool
+	Call      string // "upload", "copy", "rename" or "delete"
+	Literal   bool
+	Exclusive bool
 	// Named means that the request's only field has names, each after its length as a 32-bit integer. Those are keys
 	// to delete, or alternate between sources and targets. Otherwise the fields are the two prefixes.
 	Named  bool
@@ -110,7 +111,8 @@ func (c *conn) runTree(
 		}
 	}
 	deleted := func(keys, _ int64) { finished(keys) }
-	o := core.TreeOptions{Write: opts, DryRun: args.DryRun, Finished: func(r core.FileResult) {
+	o := core.TreeOptions{Write: opts, Exclusive: args.Exclusive, DryRun: args.DryRun}
+	o.Finished = func(r core.FileResult) {
 		if r.Err != nil || r.Skipped != "" {
 			return
 		}
@@ -118,7 +120,7 @@ func (c *conn) runTree(
 			c.resp.append(indexes[r.Pair])
 		}
 		finished(1)
-	}}
+	}
 	switch {
 	case args.Call == "upload":
 		_, err = to.UploadTree(ctx, tree, o)

@@ -60,6 +60,8 @@ type TreeOptions struct {
 	Write []WriteOption
 	// KeepGoing lets the rest of a wave proceed after one of its files has failed.
 	KeepGoing bool
+	// Exclusive ignores the targets that exist, so that [IfAbsent] fails even for an equal one.
+	Exclusive bool
 	// DryRun only passes the files to Finished, in the order in which they would be written.
 	DryRun bool
 	// SkipInvalid, if set, lets a copy do without the names that a listing omits, and gets their description.
@@ -176,22 +178,39 @@ func (t *transfer) run(ctx context.Context, files []*treeFile) error {
 	if err := t.prepareTargets(ctx, waves); err != nil {
 		return err
 	}
-	for i, wave := range waves {
+	for _, wave := range waves {
 		if t.ordered && t.failure != nil { // a file could not even be read, so the first wave may lack it
-			wave = slices.DeleteFunc(wave, func(f *treeFile) bool { return f.Delayed })
+			wave = slices.DeleteFunc(slices.Clone(wave), func(f *treeFile) bool { return f.Delayed })
 		}
 		inWave := InGroup(NewWriteGroup())
 		if err := forEachFile(ctx, wave, func(f *treeFile) error { return t.write(ctx, f, inWave) }); err != nil {
 			return err
 		}
-		if t.ordered && t.failure != nil && i+1 < len(waves) {
-			return fmt.Errorf("%w; the files that may mark it as complete were not written", t.failure)
+		if t.ordered && t.failure != nil {
+			break
 		}
 	}
-	if t.renames && t.ordered && t.failure == nil {
+	if t.ordered && t.failure != nil {
+		return t.withhold(files)
+	}
+	if t.renames && t.ordered {
 		return t.deleteSources(ctx, files)
 	}
 	return nil
+}
+
+// withhold reports the files that a failure has kept from being finished, and returns that failure.
+func (t *transfer) withhold(files []*treeFile) error {
+	for _, f := range files {
+		switch {
+		case f.ended:
+		case f.keep && !t.renames:
+			_ = t.finish(f, FileResult{Unchanged: true})
+		default:
+			_ = t.finish(f, FileResult{Skipped: "it must wait for a file that has failed"})
+		}
+	}
+	return t.failure
 }
 
 func (t *transfer) divide(files []*treeFile) (waves [][]*treeFile) {

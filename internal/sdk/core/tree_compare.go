@@ -2,8 +2,10 @@ package core
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"math"
@@ -61,12 +63,15 @@ func (t *transfer) prepareTargets(ctx context.Context, waves [][]*treeFile) erro
 			markers = appendToWaves(markers, it)
 		}
 	}
+	if t.failure != nil && len(markers) > 0 { // they could not be written again
+		return fmt.Errorf("%w; nothing was changed", t.withhold(files))
+	}
 	return t.to.DeleteNewestFirst(ctx, markers, func(kvd.Item) { t.advance(0) })
 }
 
 // listTargets returns the targets that exist. A writer that may not list finds none.
 func (t *transfer) listTargets(ctx context.Context, files []*treeFile, inOrder bool) ([]kvd.Item, error) {
-	if t.isNew() {
+	if t.Exclusive || t.isNew() {
 		return nil, nil
 	}
 	items, err := t.to.findKeys(ctx, convert(files, func(f *treeFile) string { return f.Target }), inOrder)
@@ -135,25 +140,42 @@ func (t *transfer) compare(ctx context.Context, f *treeFile) (err error) {
 	return err
 }
 
-func (t *transfer) sameAttributes(ctx context.Context, f *treeFile) (bool, error) {
+// sameAttributes reports whether the target has the attributes that the write would give it.
+func (t *transfer) sameAttributes(ctx context.Context, f *treeFile) (_ bool, err error) {
 	o := copyOptions(t.Write)
+	want := o.Attributes
 	switch {
-	case o.TTL != 0, o.Attributes.ContentType != "", o.Attributes.Metadata != nil, o.Attributes.Headers != nil:
+	case o.TTL != 0, t.from != t.to && !f.old.Expires.IsZero(): // the write would renew a TTL
 		return false, nil
-	case t.from != t.to:
-		return f.old.Expires.IsZero(), nil // a write would renew the namespace's default TTL
-	case t.renames && !t.ordered && !f.old.ModTime.Equal(f.item.ModTime):
+	case t.renames && !t.ordered && t.from == t.to && !f.old.ModTime.Equal(f.item.ModTime):
 		return false, nil // another client has written the target, because a rename keeps the time
+	case t.from == nil && want.ContentType == "" && want.Metadata == nil && want.Headers == nil:
+		return true, nil
 	}
-	view := t.to.CacheListings(bulkListingAge)
-	to, err := view.Stat(ctx, f.old.Key, WithAttributes())
+	var from kvd.Info
+	if t.from != nil {
+		if from, err = t.from.CacheListings(bulkListingAge).Stat(ctx, f.item.Key, WithAttributes()); err != nil {
+			return false, err
+		}
+	}
+	to, err := t.to.CacheListings(bulkListingAge).Stat(ctx, f.old.Key, WithAttributes())
 	if err != nil {
 		return false, err
 	}
-	from, err := view.Stat(ctx, f.item.Key, WithAttributes())
 	t.advance(0)
-	return err == nil && to.ContentType == from.ContentType && maps.Equal(to.Metadata, from.Metadata) &&
-		maps.Equal(to.Headers, from.Headers) && to.Expires.Equal(from.Expires), err
+	if t.from != t.to { // the target's bucket supplies what the write omits
+		from.ContentType = cmp.Or(from.ContentType, to.ContentType)
+		from.Headers = to.Headers
+		from.Expires = to.Expires
+	}
+	if want.Metadata == nil {
+		want.Metadata = from.Metadata
+	}
+	if want.Headers == nil {
+		want.Headers = from.Headers
+	}
+	return to.ContentType == cmp.Or(want.ContentType, from.ContentType) && maps.Equal(to.Metadata, want.Metadata) &&
+		maps.Equal(to.Headers, want.Headers) && to.Expires.Equal(from.Expires), nil
 }
 
 // sameBytes compares a source with its target, which has the same size.

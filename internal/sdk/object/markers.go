@@ -65,6 +65,8 @@ func DelayLikelyMarkers(files []PlacedFile) {
 		for _, group := range groupByLikelihood(byDir[dir]) {
 			rest, hasRest := last[dir]
 			for _, f := range group {
+				// A file is no likely marker for being the newest if its tree has nothing else that it could mark.
+				f.Delayed = f.Delayed && (hasRest || HasMarkerName(f.Key))
 				if f.Delayed && hasRest && f.Compare(rest) <= 0 {
 					f.rank = rest.rank
 					f.delay = rest.delay + 1

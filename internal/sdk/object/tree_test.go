@@ -338,6 +338,39 @@ func TestUploadWithholdsTheMarkerOfAFileThatFails(t *testing.T) {
 	})
 }
 
+func TestUploadThatCannotFinishDeletesNothing(t *testing.T) {
+	withTrees(t, func(w *treeFixture) {
+		w.save("step/", "DONE", "old")
+		w.takeChanges()
+		tree := core.Tree{Source: w.saveLocally("DONE", "new"), Target: "step/"}
+		require.NoError(w, os.Symlink("missing", filepath.Join(tree.Source, "broken")))
+		skipped := 0
+		count := func(r core.FileResult) {
+			if r.Skipped != "" {
+				skipped++
+			}
+		}
+		_, err := w.client.UploadTree(w.Context(), tree, core.TreeOptions{KeepGoing: true, Finished: count})
+		require.ErrorIs(w, err, os.ErrNotExist)
+		require.Empty(w, w.takeChanges())
+		require.Equal(w, len(shardNames)+1, skipped)
+	})
+}
+
+func TestUploadOfFilesWithEqualTimesGoesOnAfterAFailure(t *testing.T) {
+	withTrees(t, func(w *treeFixture) {
+		tree := core.Tree{Source: w.TempDir(), Target: "data/"}
+		for _, name := range []string{"a", "b"} {
+			require.NoError(w, os.WriteFile(filepath.Join(tree.Source, name), nil, 0o600))
+			require.NoError(w, os.Chtimes(filepath.Join(tree.Source, name), time.Time{}, time.Unix(1, 0)))
+		}
+		require.NoError(w, os.Symlink("missing", filepath.Join(tree.Source, "broken")))
+		uploaded, err := w.client.UploadTree(w.Context(), tree, core.TreeOptions{KeepGoing: true})
+		require.ErrorIs(w, err, os.ErrNotExist)
+		require.EqualValues(w, 2, uploaded)
+	})
+}
+
 func TestTransferOfNamedFilesInALargeDirectory(t *testing.T) {
 	withTrees(t, func(w *treeFixture) {
 		const files = 3500 // several pages

@@ -106,9 +106,11 @@ class Changes(Transfers):
                 raise InvalidError(f"cannot move {count} files to {target!r}; move them one by one")
         if recursive:
             self._check_complete(path1, pairs, "rename the directory there")
+        # A pattern that matches one file may be the rest of an interrupted move.
+        is_one_file = [source for source, _ in pairs] == [self._strip_protocol(path1)]
         for ready in self._rounds(pairs):
             moves = [(source, target) for source, target in ready if source != target]
-            if len(pairs) == len(moves) == 1 and self._rename_file(*moves[0]):
+            if is_one_file and moves and self._rename_file(*moves[0]):
                 return
             self._check_found(moves, self._send("rename", moves, {}))
         self._empty_directories.difference_update(self._strip_protocol([s for s, _ in pairs]))

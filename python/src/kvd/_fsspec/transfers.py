@@ -273,18 +273,25 @@ class Transfers(Directories):
             self._transfer(self.put_file, pairs, callback, options)
             return
         callback.set_size(len(pairs))
-        files = [(os.path.abspath(s), t) for s, t in pairs if not os.path.isdir(s)]
+        files = []
+        for source, target in pairs:
+            # A name such as /dev/fd/3 would mean another file in the agent's process.
+            if os.path.isfile(resolved := os.path.realpath(source)):
+                files.append((resolved, target))
+            else:
+                self.put_file(source, target, **options)
         callback.relative_update(len(pairs) - len(files))
         if self._intrans or options.get("compression"):  # only `open` can do these
             for source, target in self._send("upload", files, {"dry_run": True}):
                 self.put_file(source, target, **options)
                 callback.relative_update()
             return
-        write = write_options(if_absent=options.get("mode") == "create", **_attributes(options))
+        exclusive = options.get("mode") == "create"
+        write = write_options(if_absent=exclusive, **_attributes(options))
         try:
-            self._send("upload", files, write, callback)
+            self._send("upload", files, {**write, "exclusive": exclusive}, callback)
         except ConflictError as error:
-            if write["if_version"] is None:
+            if not exclusive:
                 raise
             raise FileExistsError(errno.EEXIST, str(error)) from error
 
