@@ -349,7 +349,7 @@ training-smoke: python-env-smoke ## check the package's types, and run the tutor
 	cd python && $(VENV)/pytest 's3clients/test_clients.py::test_boto3[sidecar-http]'
 	cd python && $(VENV)/pytest 's3clients/test_faults.py::test_same_as_boto3[local-errors]'
 	cd python && $(VENV)/pytest 'tests/ml/test_tutorial.py::test_tutorial[bucket]' \
-		tests/ml/test_frameworks.py::test_accelerate
+		tests/ml/test_frameworks.py::test_accelerate tests/ml/test_{devices,dcp,checkpoints}.py
 
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
 	cd python && $(VENV)/mypy
@@ -360,6 +360,13 @@ OLDEST_VENV = $(CURDIR)/python/.venv/oldest
 test-python-oldest: python-env-oldest ## test the loader and the frameworks with the oldest versions that the package allows
 	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{loader,loader_ranks,bad_samples,groups,frameworks,evaluation,recipes,unpack}.py $(PYTEST_FLAGS)
 	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{into_tensor,stream,model_recipes,checkpoint_recipes}.py $(PYTEST_FLAGS)
+	cd python && $(OLDEST_VENV)/bin/pytest tests/ml/test_{devices,dcp,checkpoints,checkpointing_job}.py $(PYTEST_FLAGS)
+
+# A process that has used CUDA cannot fork ranks, so these tests run without the others.
+.PHONY: test-gpu
+test-gpu: python-env-test ## run the Python tests that need an NVIDIA GPU
+	$(VENV)/python -c 'import sys, torch; torch.cuda.is_available() or sys.exit("PyTorch finds no GPU")'
+	cd python && $(VENV)/pytest tests/ml -m hardware $(PYTEST_FLAGS)
 
 # How a process ends differs between versions of Python, so this target uses both ends of the range.
 test-python-endings: python-env-endings ## test every way to end a file and a process, with the oldest and the newest Python

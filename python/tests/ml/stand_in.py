@@ -28,7 +28,6 @@ class DeviceTensor(torch.Tensor):
 
 class StandIn(devices.Device):
     can_pin = True
-    can_slice = True
 
     def __init__(self):
         super().__init__(NAME)
@@ -48,6 +47,7 @@ class StandIn(devices.Device):
 
     def copy(self, target, source):
         (host,) = (tensor for tensor in (target, source) if tensor.is_cpu)
+        assert host is source or not (source.is_conj() or source.is_neg())
         start = host.data_ptr()
         spans = [a for a, size in self.pinned.items() if a <= start <= a + size - host.nbytes]
         assert len(spans) == 1, "a copy must be within one registration"

@@ -1,6 +1,9 @@
 """`kvd.torch.Checkpoints`."""
 
+import collections
 import logging
+import os
+import random
 import subprocess
 import sys
 import textwrap
@@ -13,11 +16,12 @@ import torch.distributed.checkpoint as dcp
 from torch.nn.parallel import DistributedDataParallel
 
 import kvd.torch
+from cluster import eventually
 from kvd._agent.files import Writer
 from kvd._checkpoints import directory, memory, stage
 from kvd._checkpoints.steps import MARK
 from kvd.torch import Checkpoints
-from ranks import gather, run_ranks
+from ranks import SEED, gather, run_ranks
 from stand_in import needs_gpu
 from weights import assert_same, awkward_model
 
@@ -73,10 +77,61 @@ def test_resumed_job_equals_an_undisturbed_one(run, step, name):
 
     resumed = new_state(1, name)
     assert Checkpoints(run).restore(resumed) == step
-    train(resumed)
+    train(resumed, checkpoints := Checkpoints(run), [8], step)
+    checkpoints.close()
     for state in saving, resumed:
         assert state["losses"] == want["losses"]
         torch.testing.assert_close(state["model"].state_dict(), want["model"].state_dict())
+
+
+def test_values_come_back_as_they_were_saved(run):
+    def random_value(depth):
+        members = [random_value(depth - 1) for _ in range(rng.randrange(3) if depth else 0)]
+        leaves = None, 1.5, "text", (1, 2), torch.full((2,), rng.random())
+        return rng.choice([members, dict(enumerate(members)), {"a": members}, rng.choice(leaves)])
+
+    rng = random.Random(SEED)
+    saved = {f"value {number}": random_value(3) for number in range(200)}
+    saved["counts"] = collections.Counter({0: 7, 1: 9})
+    with Checkpoints(run) as checkpoints:
+        checkpoints.save(1, saved)
+        state = {name: random_value(3) for name in saved} | {"counts": collections.Counter({0: 1})}
+        checkpoints.restore(state)
+        assert repr(state) == repr(saved)
+        for absent in {}, [], 0:
+            with pytest.raises(RuntimeError, match="Missing key"):
+                checkpoints.restore({"absent": absent})
+
+
+def test_stages_of_a_pipeline(run):
+    def new_stage(optimizer_name):
+        model = torch.nn.ModuleDict({f"layer {dist.get_rank()}": torch.nn.Linear(2, 2)})
+        return {"model": model, optimizer_name: torch.optim.Adam(model.parameters())}
+
+    def job():
+        threads = len(os.listdir("/proc/self/task"))
+        for step in range(1, 6):
+            with Checkpoints(run) as checkpoints:
+                with pytest.raises(kvd.InvalidError, match="stage of the pipeline"):
+                    checkpoints.save(step, new_stage("optimizer"))
+                torch.manual_seed(dist.get_rank())
+                saved, state = (new_stage(f"optimizer {dist.get_rank()}") for _ in range(2))
+                checkpoints.save(step, saved)
+                assert checkpoints.restore(state) == step
+                assert_same(state["model"].state_dict(), saved["model"].state_dict())
+        eventually(lambda: len(os.listdir("/proc/self/task")) <= threads + 3, timeout=10)
+
+    run_ranks(2, job)
+
+
+def test_step_whose_plan_has_failed_is_still_ours(run):
+    with Checkpoints(run, keep=1) as checkpoints:
+        checkpoints.save(1, {"a": {"b": 1}, "a.b": 2})
+        with pytest.raises(ValueError, match="duplicated"):
+            checkpoints.wait()
+        for step in 1, 2:
+            checkpoints.save(step, {"a": 1})
+    assert steps_of(run) == [2]
 
 
 def test_restore_skips_nothing(run):

@@ -194,6 +194,19 @@ def test_state_may_change_once_async_save_returns(run, device):
         assert (got["history"], got["pair"][0]) == ([number], number)
 
 
+def test_one_writer_serves_overlapping_saves(run):
+    storage = StorageWriter(run)
+    planners = [HeldPlanner() for _ in range(3)]
+    saves = [
+        dcp.async_save({"number": n}, storage_writer=storage, planner=p, checkpoint_id=f"{n % 2}")
+        for n, p in enumerate(planners)
+    ]
+    for planner, future in zip(planners, saves, strict=True):
+        planner.proceed.set()
+        future.result()
+    assert [load({"number": None}, run, path)["number"] for path in "01"] == [2, 1]
+
+
 def test_stage_is_reused_once_it_is_free(run, stand_in, monkeypatch):
     # DCP logs a save's error, and pytest would keep it along with the staged state.
     monkeypatch.setattr(dcp.logger._dcp_logger, "disabled", True)

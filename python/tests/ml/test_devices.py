@@ -96,6 +96,18 @@ def test_reads(client, key, device, monkeypatch):
     assert ring.get()._free.qsize() == ring.SLOTS
 
 
+def test_range_has_one_version(client, key, stand_in, monkeypatch):
+    def replace_and_copy(*arguments, copy=stand_in.copy):
+        client.put(key, b"n" * size)
+        copy(*arguments)
+
+    size = 2 * ring.SLOTS * ring.SLOT_SIZE
+    client.put(key, b"o" * size)
+    monkeypatch.setattr(stand_in, "copy", replace_and_copy)
+    with pytest.raises(kvd.ChangedError):
+        client.get_ranges_into([(key, 0, size)], stand_in.empty([size], torch.uint8))
+
+
 def test_freed_storage_is_refused(client, key, device):
     client.put(key, b"1234")
     freed = device.put(torch.ones(8))[4:]

@@ -32,8 +32,6 @@ class Device:
     """A device whose copies have ended when they return, such as the CPU."""
 
     can_pin = False
-    can_slice = False
-    """Whether a part of a storage can be a storage of its own."""
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
@@ -61,7 +59,6 @@ class Device:
 
 class _Cuda(Device):
     can_pin = True
-    can_slice = True
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
         target.copy_(source, non_blocking=True)

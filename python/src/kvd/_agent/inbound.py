@@ -144,6 +144,9 @@ def _divide(reads: Sequence[Read], block_size: int) -> Iterator[list[_Piece]]:
     block: list[_Piece] = []
     used = 0
     for read in reads:
+        size = read.range[2]
+        if block_size - used < size <= block_size:
+            used = block_size  # one request reads a range at one version of its value
         first = 0
         while True:  # an empty range gets a piece too, so that the agent checks it
             if used == block_size or len(block) == MAX_KEYS:

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from .._base.tensor_bytes import begin_writing, is_on_device, is_tensor, memory_of
-from .._errors import InvalidError, NotFoundError, from_failure
-from .._types import MAX_KEYS, decode_key, holds_objects
+from .._errors import ChangedError, InvalidError, NotFoundError, from_failure
+from .._types import MAX_KEYS, decode_key, encode_consistency, holds_objects
 from .batch import RAISE, Fetcher, batched
 from .connection import SPAN, Op, Pool, Scope
-from .files import Reader
+from .files import Reader, describe
 from .ranges import EncodedRange, RangeFetcher
 from .segment import Segment, find
 
@@ -88,6 +88,7 @@ def read_ranges(pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], memory
 def _read_ranges_to_device(
     pool: Pool, scope: Scope, ranges: Iterable[EncodedRange], out: Any
 ) -> int:
+    from . import ring
     from .inbound import Read, read_tensors
 
     reads = []
@@ -96,7 +97,15 @@ def _read_ranges_to_device(
         target = functools.partial(out.narrow, 0, end, length)
         reads.append(Read((key, offset, length), out.dtype, target))
         end += length
+    # A range that exceeds a slot takes several requests, which could find different versions.
+    divided = {key for key, _, length in (read.range for read in reads) if length > ring.SLOT_SIZE}
+    if divided and scope.level == encode_consistency("stale"):
+        scope = scope._replace(level=encode_consistency("linearizable"))
+    before = {key: pool.run(describe, Op.STAT, key, scope, {}) for key in divided}
     read_tensors(pool, scope, reads)
+    for key, info in before.items():
+        if pool.run(describe, Op.STAT, key, scope, {}) != info:
+            raise ChangedError(f"key {decode_key(key)!r} changed during the read; read it again")
     return end
 
 

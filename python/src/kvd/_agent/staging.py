@@ -74,7 +74,8 @@ class Staging:
     def copy_from(self, device: devices.Device, source: torch.Tensor, offset: int) -> None:
         """Queue a copy of a tensor's elements, in C order, to the memory at `offset`."""
         for host, view in self._pair(device, source, offset, source.dtype):
-            device.copy(host, view)
+            # PyTorch would conjugate or negate the host's memory before the copy has arrived.
+            device.copy(host, view.resolve_conj().resolve_neg())
 
     def copy_to(
         self, device: devices.Device, target: torch.Tensor, offset: int, dtype: torch.dtype

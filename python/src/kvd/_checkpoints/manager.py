@@ -51,7 +51,8 @@ class Checkpoints:
     A *state* is a dictionary. Its values may be models, their optimizers, other objects with the
     methods `state_dict` and `load_state_dict`, tensors, and anything else that can be pickled.
     Sharded models can be restored on any number of ranks. Whatever is not sharded is stored only
-    once, so give a value that differs among the ranks a name that includes the rank.
+    once, so give a value that differs among the ranks a name that includes the rank. In a pipeline,
+    likewise name each stage's optimizer after the stage.
 
     Step 100 is stored in the directory `step-100`, by `StorageWriter`. Models and optimizers have
     the format of `torch.distributed.checkpoint.state_dict.get_state_dict`, so PyTorch can load them
@@ -102,14 +103,18 @@ class Checkpoints:
         writer = _StepWriter(self._client, step, self._steps, self._keep)
         staged: dict[str, Any] = {}
 
-        def try_to_stage() -> str:
+        def try_to_stage() -> tuple[dict[str, bytes], str]:
+            state_dict = states.for_saving(state)
+            shortage = ""
             try:
-                staged.update(writer.stage(states.for_saving(state)))
+                staged.update(writer.stage(state_dict))
             except ExhaustedError as error:
-                return str(error).partition(";")[0]  # without the remedy, which is ours to apply
-            return ""
+                shortage = str(error).partition(";")[0]  # the remedy is ours to apply
+            return states.outline(state, state_dict), shortage
 
-        if shortage := max(self._gather(try_to_stage)):
+        outcomes = self._gather(try_to_stage)
+        states.check_outlines([outline for outline, _ in outcomes])
+        if shortage := max(shortage for _, shortage in outcomes):
             log.warning("training waits for the save of step %d: %s", step, shortage)
             staged.clear()
             writer.save(self._on_all_ranks(lambda: states.for_saving(state)), self._group)
@@ -120,8 +125,9 @@ class Checkpoints:
         """Load the newest complete checkpoint into `state`, and return its step.
 
         The result is None only if there is no complete checkpoint. Objects and tensors are changed
-        in place, and other values are replaced in the dictionary. `state` may omit some of the
-        saved names, such as the optimizer's. After an error, the state is undefined.
+        in place, and other values are replaced in the dictionary. A saved tensor for which a value
+        has no tensor yet is created on the CPU. `state` may omit some of the saved names, such as
+        the optimizer's. After an error, the state is undefined.
 
         Raises:
             InvalidError: The checkpoint has a value under one of the state's names for which the
@@ -134,14 +140,10 @@ class Checkpoints:
         if step is None:
             return None
         reader = StorageReader(self._client, path_of(step))
-        metadata = self._on_all_ranks(reader.read_metadata)
-        loaded = self._on_all_ranks(lambda: states.for_loading(state, metadata))
-        planner = states.StrictPlanner()
-        with _calling_dcp():
-            state_dict_loader.load(
-                loaded, storage_reader=reader, planner=planner, process_group=self._group
-            )
-        self._on_all_ranks(lambda: states.apply(state, loaded))
+        restoration = self._on_all_ranks(lambda: states.Restoration(state, reader.read_metadata()))
+        self._load(restoration.structures, reader, [])
+        self._load(self._on_all_ranks(restoration.prepare), reader, list(state))
+        self._on_all_ranks(restoration.apply)
         return step
 
     def wait(self) -> None:
@@ -157,9 +159,27 @@ class Checkpoints:
     def close(self) -> None:
         """Wait for the latest save. If `url` is a string, also wait until the bucket has it."""
         self._is_closed = True
-        self.wait()
+        try:
+            self.wait()
+        finally:
+            if self._save is None:  # unless the wait has been interrupted
+                self._release()
+
+    def _release(self) -> None:
+        group, self._group = self._group, None
+        if group and dist.is_initialized():
+            with contextlib.suppress(ValueError):  # the job has replaced all of its groups
+                dist.destroy_process_group(group)
         if self._owns_client:
             self._client.close()
+
+    def _load(self, state_dict: dict[str, Any], reader: StorageReader, names: list[str]) -> None:
+        """Fill a state dict, which must have a place for all that is saved under `names`."""
+        planner = states.StrictPlanner(names)
+        with _calling_dcp():
+            state_dict_loader.load(
+                state_dict, storage_reader=reader, planner=planner, process_group=self._group
+            )
 
     def _begin_call(self) -> None:
         if self._is_closed:

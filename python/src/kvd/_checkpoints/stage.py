@@ -16,7 +16,7 @@ import ctypes
 import os
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -29,6 +29,7 @@ from .._base.tensor_bytes import check_readable, is_plain
 from .._errors import ExhaustedError
 from . import memory
 from .archive import frame_for
+from .structure import map_leaves
 
 _MIN_FREE = 256 << 20  # the memory that a new stage must leave to the job and its agent
 _GROWTH_DIVISOR = 64  # a stage has this much extra room, for a state whose small parts grow
@@ -103,7 +104,7 @@ def stage(state: Mapping[str, Any]) -> tuple[dict[str, Any], Lease]:
         ExhaustedError: The process lacks the memory.
     """
     tensors: dict[Any, torch.Tensor] = {}
-    _map(state, lambda value: _collect(value, tensors))
+    map_leaves(state, "", lambda _, value: _collect(value, tensors))
     frames = [frame_for(tuple(tensor.shape), tensor.dtype) for tensor in tensors.values()]
     sizes = [
         len(frame.head) + tensor.nbytes + len(frame.tail)
@@ -126,7 +127,7 @@ def stage(state: Mapping[str, Any]) -> tuple[dict[str, Any], Lease]:
             lease.archives[lease.staging.address + offset] = range(start, start + size)
             start = end
         # A GPU copies meanwhile.
-        staged = _map(state, lambda value: _replace(value, offsets, view))
+        staged = map_leaves(state, "", lambda _, value: _replace(value, offsets, view))
     except BaseException:
         lease.end()  # the error's traceback would keep it active
         raise
@@ -134,15 +135,6 @@ def stage(state: Mapping[str, Any]) -> tuple[dict[str, Any], Lease]:
         for device in used.values():
             device.record().synchronize()
     return staged, lease
-
-
-def _map(value: Any, function: Callable[[Any], Any]) -> Any:
-    """Apply a function to the leaves of a state dict, which are those that DCP finds."""
-    if isinstance(value, Mapping):
-        return {key: _map(member, function) for key, member in value.items()}
-    if isinstance(value, list) and any(isinstance(m, Mapping | list | torch.Tensor) for m in value):
-        return [_map(member, function) for member in value]
-    return function(value)
 
 
 def _local_part(value: Any) -> torch.Tensor | None:

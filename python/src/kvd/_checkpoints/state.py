@@ -3,54 +3,139 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 from collections.abc import Mapping, MutableMapping
 from typing import Any
 
 import torch
 from torch.distributed.checkpoint import state_dict as distributed
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner
-from torch.distributed.checkpoint.metadata import Metadata
+from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torch.distributed.checkpoint.planner import LoadPlan
 from torch.distributed.checkpoint.stateful import Stateful
 
 from .._base.log import counted
 from .._errors import InvalidError
+from .structure import leaf_names, leaves, rebuild, structure_of
 
 State = Mapping[str, Any]
+
+_HANDLED_BY_PYTORCH = torch.nn.Module, torch.optim.Optimizer
+_STRUCTURE = ":structure"  # follows the name of any other value
 
 
 def for_saving(state: State) -> dict[str, Any]:
     """Return the state dict of some objects. It shares their tensors, and leaves them unchanged."""
-    return {name: _state_dict(state, name, initialize=False) for name in _names(state)}
-
-
-def for_loading(state: State, metadata: Metadata) -> dict[str, Any]:
-    """Return a state dict into which DCP can load a checkpoint."""
-    result = {name: _state_dict(state, name, initialize=True) for name in _names(state)}
-    paths = (metadata.planner_data or {}).values()
-    saved = {path[:3] for path in paths}
-    for name, value in state.items():
-        if isinstance(value, torch.optim.Optimizer):
-            # A parameter that had never had a gradient has no saved state.
-            moments = result[name]["state"]
-            for parameter in moments:
-                if (name, "state", parameter) not in saved:
-                    moments[parameter] = {}
+    result = {}
+    for name in _names(state):
+        result[name] = _state_dict(state, name, initialize=False)
+        if not isinstance(state[name], _HANDLED_BY_PYTORCH):
+            result[name + _STRUCTURE] = (structure_of(result[name]),)  # a tuple is one leaf
     return result
 
 
-def apply(state: MutableMapping[str, Any], loaded: State) -> None:
-    """Give the objects the result of `for_loading`, once DCP has filled it."""
-    for name in _names(state):
-        value = state[name]
-        if isinstance(value, torch.nn.Module):
-            distributed.set_model_state_dict(value, loaded[name])
-        elif isinstance(value, torch.optim.Optimizer):
-            distributed.set_optimizer_state_dict(_model_of(state, name), value, loaded[name])
-        elif isinstance(value, Stateful):
-            value.load_state_dict(loaded[name])
+def outline(state: State, state_dict: State) -> dict[str, bytes]:
+    """Return a digest of what must be equal on all ranks that save a value under each name.
+
+    DCP keeps only one rank's copy of whatever is not sharded. Only a model may consist of other
+    parts on each rank, as in a pipeline, because it is nothing but its named tensors.
+    """
+    digests = {}
+    for name, value in state.items():
+        if isinstance(value, torch.optim.Optimizer):
+            names = [group["params"] for group in state_dict[name]["param_groups"]]
+        elif isinstance(value, torch.nn.Module):
+            continue
         else:
-            state[name] = loaded[name]
+            names = sorted(leaves(state_dict[name], name))
+        digests[name] = hashlib.sha256(repr(names).encode()).digest()
+    return digests
+
+
+def check_outlines(outlines: list[dict[str, bytes]]) -> None:
+    first: dict[str, bytes] = {}
+    for digests in outlines:
+        for name, digest in digests.items():
+            if first.setdefault(name, digest) != digest:
+                raise InvalidError(
+                    f"cannot save: state[{name!r}] has other parts on some ranks; add the rank, or "
+                    "the stage of the pipeline, to its name"
+                )
+
+
+class Restoration:
+    """Loads a checkpoint into some objects.
+
+    DCP must first fill `structures`, and then the result of `prepare`, before `apply` is called.
+    """
+
+    def __init__(self, state: MutableMapping[str, Any], metadata: Metadata) -> None:
+        self._state = state
+        self._metadata = metadata
+        self._names = _names(state)
+        keys = (name + _STRUCTURE for name in self._names)
+        self.structures: dict[str, Any] = {
+            k: None for k in keys if k in metadata.state_dict_metadata
+        }
+        self._fresh: dict[str, Any] = {}
+        self._loaded: dict[str, Any] = {}
+
+    def prepare(self) -> dict[str, Any]:
+        for name in self._names:
+            value = self._state[name]
+            fresh = self._fresh[name] = _state_dict(self._state, name, initialize=True)
+            if isinstance(value, torch.optim.Optimizer):
+                self._drop_unsaved(name, fresh["state"])
+            if isinstance(value, _HANDLED_BY_PYTORCH):
+                self._loaded[name] = fresh
+                continue
+            fresh_leaves = leaves(fresh, name)
+            for key in leaf_names(self._structure(name), name):
+                self._loaded[key] = self._place_for(key, fresh_leaves.get(key))
+        return self._loaded
+
+    def apply(self) -> None:
+        state = self._state
+        for name in self._names:
+            value = state[name]
+            if isinstance(value, torch.nn.Module):
+                distributed.set_model_state_dict(value, self._loaded[name])
+            elif isinstance(value, torch.optim.Optimizer):
+                model = _model_of(state, name)
+                distributed.set_optimizer_state_dict(model, value, self._loaded[name])
+            else:
+                saved = rebuild(self._structure(name), name, self._loaded, self._fresh[name])
+                if isinstance(value, Stateful):
+                    value.load_state_dict(saved)
+                else:
+                    state[name] = saved
+
+    def _structure(self, name: str) -> Any:
+        if saved := self.structures.get(name + _STRUCTURE):
+            return saved[0]
+        # The checkpoint is from `dcp.save`, or lacks the name. The load reports that by a leaf.
+        return structure_of(self._fresh[name]) or None
+
+    def _place_for(self, key: str, fresh: Any) -> Any:
+        """Return the leaf into which DCP can load the saved one."""
+        saved = self._metadata.state_dict_metadata.get(key)
+        if not isinstance(saved, TensorStorageMetadata):
+            return None
+        if isinstance(fresh, torch.Tensor):
+            return fresh
+        if len(saved.chunks) > 1:
+            raise InvalidError(
+                f"cannot restore: the state has no place for the sharded tensor {key!r}; create it "
+                "before you restore, or give its model or optimizer a name of its own in state"
+            )
+        return torch.empty(saved.size, dtype=saved.properties.dtype, device="cpu")
+
+    def _drop_unsaved(self, name: str, moments: dict[str, Any]) -> None:
+        """Ask for no state of the parameters that had never had a gradient."""
+        saved = {path[:3] for path in (self._metadata.planner_data or {}).values()}
+        for parameter in moments:
+            if (name, "state", parameter) not in saved:
+                moments[parameter] = {}
 
 
 def _names(state: State) -> list[str]:
@@ -124,9 +209,13 @@ def _model_of(state: State, name: str) -> torch.nn.Module:
 class StrictPlanner(DefaultLoadPlanner):
     """Fails a load that would skip a saved entry under one of the requested names."""
 
+    def __init__(self, names: list[str]) -> None:
+        super().__init__()
+        self._names = names
+
     def create_local_plan(self) -> LoadPlan:
         plan = super().create_local_plan()
-        wanted = list(self.original_state_dict), list(self.state_dict)
+        wanted = self._names, list(self.state_dict)
         return dataclasses.replace(plan, planner_data=wanted)
 
     def create_global_plan(self, global_plan: list[LoadPlan]) -> list[LoadPlan]:

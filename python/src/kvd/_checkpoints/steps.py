@@ -58,7 +58,8 @@ class Steps:
 
     def forget(self, step: int) -> None:
         """Note that a save has failed, which it can do after it has written `.metadata`."""
-        self._directories[step] = None
+        if step in self._directories:
+            self._directories[step] = None
 
     def complete(self, step: int, files: Container[str], keep: int | None) -> None:
         """Note that a step is complete with these data files, and delete what that makes obsolete.

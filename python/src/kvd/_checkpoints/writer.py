@@ -38,6 +38,14 @@ class _Assignment(NamedTuple):
     proposed_id: str | None  # the ID that the rank itself has proposed
 
 
+class _Save(threading.local):
+    """The save that a thread performs. DCP gives each asynchronous save a thread of its own."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.prefix = directory.prefix_of(path)
+        self.id = uuid.uuid4().hex
+
+
 class StorageWriter(storage.StorageWriter):
     """Stores a checkpoint of `torch.distributed.checkpoint` (DCP) through kvd.
 
@@ -66,18 +74,21 @@ class StorageWriter(storage.StorageWriter):
     should_synchronize_after_execute = False
 
     def __init__(self, url: str | Client, path: str | os.PathLike[str] = "") -> None:
-        self._prefix = directory.prefix_of(path)
+        self._path = path
+        self._save = _Save(path)
         self._client = directory.connect(url, writable=True)
-        self._save_id = uuid.uuid4().hex
         self._leases: list[stage.Lease] = []
         self._was_distributed = False  # when the latest state was staged
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_leases": []}  # DCP can pass a save to another process
+        return vars(self) | {"_leases": [], "_save": None}  # DCP can pass a save to another process
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _save=_Save(state["_path"]))
 
     @property
     def checkpoint_id(self) -> str:
-        return directory.url_of(self._client, self._prefix)
+        return directory.url_of(self._client, self._save.prefix)
 
     @classmethod
     def validate_checkpoint_id(cls, checkpoint_id: str | os.PathLike[str]) -> bool:
@@ -85,7 +96,7 @@ class StorageWriter(storage.StorageWriter):
 
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
         if checkpoint_id:
-            self._prefix = directory.prefix_of(checkpoint_id)
+            self._save.prefix = directory.prefix_of(checkpoint_id)
 
     def stage(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         self._leases = [lease for lease in self._leases if lease.is_active]
@@ -101,7 +112,7 @@ class StorageWriter(storage.StorageWriter):
         pass
 
     def storage_meta(self) -> StorageMeta:
-        return StorageMeta(checkpoint_id=self.checkpoint_id, save_id=self._save_id)
+        return StorageMeta(checkpoint_id=self.checkpoint_id, save_id=self._save.id)
 
     def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
         # Without a process group, DCP would store one rank's shards as a whole checkpoint.
@@ -117,13 +128,13 @@ class StorageWriter(storage.StorageWriter):
             )
 
     def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
-        self._save_id = uuid.uuid4().hex
-        return dataclasses.replace(plan, storage_data=self._save_id)
+        self._save.id = uuid.uuid4().hex
+        return dataclasses.replace(plan, storage_data=self._save.id)
 
     def prepare_global_plan(self, plans: list[SavePlan]) -> list[SavePlan]:
         return [
             dataclasses.replace(
-                plan, storage_data=_Assignment(rank, self._save_id, plan.storage_data)
+                plan, storage_data=_Assignment(rank, self._save.id, plan.storage_data)
             )
             for rank, plan in enumerate(plans)
         ]
@@ -132,19 +143,21 @@ class StorageWriter(storage.StorageWriter):
         self, plan: SavePlan, planner: SavePlanner
     ) -> torch.futures.Future[list[WriteResult]]:
         rank, save_id, proposed_id = plan.storage_data
-        if proposed_id != self._save_id:  # the planner has reused the plan of an earlier save
-            save_id = self._save_id
+        if proposed_id != self._save.id:  # the planner has reused the plan of an earlier save
+            save_id = self._save.id
         leases = [lease for lease in self._leases if lease.is_active]
         items = ItemWriter(planner, leases)
         results: list[WriteResult] = []
+        prefix = self._save.prefix
+        url = self.checkpoint_id
 
         def write_file(number: int, share: Sequence[WriteItem]) -> None:
             name = f"__{rank}_{number}.{save_id}.distcp"
-            with self._client.open(self._prefix + name, "wb") as file:
+            with self._client.open(prefix + name, "wb") as file:
                 spans = items.write(file, share)
             for item, span in zip(share, spans, strict=True):
                 where = filesystem._StorageInfo(name, span.start, len(span))
-                results.append(WriteResult(item.index, len(span), (self.checkpoint_id, where)))
+                results.append(WriteResult(item.index, len(span), (url, where)))
 
         try:
             _run_together(write_file, _divide(plan.items), items.stop)
@@ -166,9 +179,10 @@ class StorageWriter(storage.StorageWriter):
         metadata.storage_meta = self.storage_meta()
         if version := getattr(filesystem, "CURRENT_DCP_VERSION", None):
             metadata.version = version
-        replaced = directory.data_files(self._client, self._prefix)
-        self._client.put(self._prefix + directory.METADATA, pickle.dumps(metadata))
-        self._client.delete_many(self._prefix + name for name in sorted(replaced))
+        replaced = directory.data_files(self._client, self._save.prefix)
+        replaced -= {info.relative_path for info in metadata.storage_data.values()}
+        self._client.put(self._save.prefix + directory.METADATA, pickle.dumps(metadata))
+        self._client.delete_many(self._save.prefix + name for name in sorted(replaced))
 
 
 def _size_of(item: WriteItem) -> int:

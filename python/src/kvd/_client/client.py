@@ -313,8 +313,8 @@ class Client(Reads, Trees, Revisions):
                 as lists of their rows, so a tensor of shape (3, 512) gives three values of (512,).
                 To cache several results of a model, such as embeddings and a mask, return a list
                 with one dictionary for each key.
-            device: The PyTorch device of the returned tensors. On a GPU, the tensors of one call
-                may share an allocation, which is freed with the last of them.
+            device: The PyTorch device of the returned tensors. Small tensors are copied to and from
+                a GPU together, through up to 8 MiB of its memory.
 
         Raises:
             DeniedError, UnknownNamespaceError: As for `get` and `put`. With a token that may only

@@ -181,6 +181,10 @@ class Reads(BaseClient):
         """Like `get_ranges`, but store the ranges back to back in `out`.
 
         Return the total size of the ranges in bytes. See `get_many_into` for what `out` can be.
+
+        Raises:
+            ChangedError: `out` is on a GPU, and the value of a range above 8 MiB has been replaced
+                during the call. The other errors are the same as for `get_ranges`.
         """
         scope = self._scope_for(consistency)
         return read_ranges(self._pool, scope, encode_ranges(ranges), out)

@@ -1,23 +1,23 @@
 """Moves the tensors of one call to or from a device, with one copy for all of them.
 
-A copy to or from a GPU has a fixed cost that far exceeds the transfer of a typical value. So the
-tensors are laid out in one allocation, which is copied at once. Each tensor still gets a storage of
-its own, a slice of the allocation, so that saving one tensor does not save its neighbors.
+A copy between the host and a GPU has a fixed cost that far exceeds the transfer of a typical value.
+So the tensors of a *group*, which fills at most a slot of the ring, cross the link together. The
+GPU joins or splits them in a temporary buffer.
+
+The results are not views of that buffer, because saving or keeping one view would save or keep all.
 """
 
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
 
-from .._agent import devices
+from .._agent import devices, ring
 from .._agent.inbound import upload
 from .._agent.outbound import download
-from .._agent.segment import aligned
 
 
 class Placement:
@@ -25,7 +25,7 @@ class Placement:
 
     def __init__(self, name: torch.device) -> None:
         self._name = name
-        self._tensors: list[tuple[torch.Tensor, Sequence[int]]] = []  # and their future shapes
+        self._tensors: list[torch.Tensor] = []
         self._contents: list[memoryview] = []
 
     @functools.cached_property
@@ -33,50 +33,32 @@ class Placement:
         return devices.find(self._name)  # only on demand, since this initializes CUDA
 
     def add(self, data: memoryview, dtype: torch.dtype, shape: Sequence[int]) -> torch.Tensor:
-        """Return a tensor that gets its shape and contents in `flush`, which reads `data`."""
-        if not self._device.can_slice:
-            tensor = self._device.empty(shape, dtype)
-            upload([data], tensor.view(-1).view(torch.uint8))
-            return tensor
-        tensor = self._device.empty([0], dtype)
-        self._tensors.append((tensor, shape))
+        """Return a tensor that gets its contents in `flush`, which reads `data`."""
+        tensor = self._device.empty(shape, dtype)
+        self._tensors.append(tensor)
         self._contents.append(data)
         return tensor
 
     def flush(self) -> None:
+        for group in _groups(self._tensors):
+            targets = list(map(_as_bytes, self._tensors[group]))
+            if len(targets) == 1:
+                upload(self._contents[group], targets[0])
+                continue
+            sizes = list(map(len, targets))
+            buffer = self._device.empty([sum(sizes)], torch.uint8)
+            upload(self._contents[group], buffer)
+            torch._foreach_copy_(targets, list(torch.split(buffer, sizes)))
         if self._tensors:
-            upload(_padded(self._contents), self._allocate(self._tensors))
-            self._tensors.clear()
-            self._contents.clear()
+            self._device.record().synchronize()  # the caller may go on with another stream
+        self._tensors.clear()
+        self._contents.clear()
 
-    def has(self, tensor: torch.Tensor) -> bool:
-        return self._device.can_slice and tensor.device == self._device.device
-
-    def gather(self, tensors: list[torch.Tensor]) -> tuple[list[torch.Tensor], torch.Tensor]:
-        """Return copies of some tensors that are on the device, and the copies' allocation."""
-        copies = [self._device.empty([0], tensor.dtype) for tensor in tensors]
-        memory = self._allocate([(c, t.shape) for c, t in zip(copies, tensors, strict=True)])
-        for copy, tensor in zip(copies, tensors, strict=True):
-            copy.copy_(tensor)
-        return copies, memory
-
-    def _allocate(self, tensors: Sequence[tuple[torch.Tensor, Sequence[int]]]) -> torch.Tensor:
-        """Give empty tensors their shapes, and return the allocation in which they then lie."""
-        sizes = [math.prod(shape) * tensor.itemsize for tensor, shape in tensors]
-        memory = self._device.empty([sum(map(aligned, sizes))], torch.uint8)
-        storage: Any = memory.untyped_storage()
-        start = 0
-        for (tensor, shape), size in zip(tensors, sizes, strict=True):
-            tensor.set_(storage[start : start + size]).resize_(shape)
-            start += aligned(size)
-        return memory
-
-
-def _padded(values: list[memoryview]) -> Iterator[bytes | memoryview]:
-    for value in values:
-        yield value
-        if padding := aligned(len(value)) - len(value):
-            yield bytes(padding)
+    def keep(self, tensor: torch.Tensor) -> torch.Tensor | None:
+        """Return the caller's copy of a computed tensor, if that is on the device already."""
+        if tensor.device != self._device.device:
+            return None
+        return self._device.empty(tensor.shape, tensor.dtype).copy_(tensor)
 
 
 def for_device(device: Any) -> Placement | None:
@@ -90,17 +72,36 @@ def fetch(
 ) -> Iterator[tuple[memoryview, torch.Tensor | None]]:
     """Yield the bytes of each of some computed tensors that are on devices.
 
-    If the caller wants the tensors where they are, they need not be sent back to the device. Each
-    then comes with the copy that the caller gets.
+    A tensor that the caller wants where it is need not be sent back to the device. It comes with
+    the copy that the caller gets.
     """
-    if placement and all(map(placement.has, tensors)):
-        copies, memory = placement.gather(tensors)
-        data = download([memory])
-        for copy in copies:
-            yield data[: copy.nbytes], copy
-            data = data[aligned(copy.nbytes) :]
-        return
-    data = download(tensors)
-    for tensor in tensors:
-        yield data[: tensor.nbytes], None
-        data = data[tensor.nbytes :]
+    kept = [placement.keep(tensor) if placement else None for tensor in tensors]
+    sources = [t if copy is None else copy for t, copy in zip(tensors, kept, strict=True)]
+    for group in _groups(sources):
+        members = sources[group]
+        if len(members) > 1 and len({tensor.device for tensor in members}) == 1:
+            data = download([torch.cat(list(map(_as_bytes, members)))])
+        else:
+            data = download(members)
+        for tensor, copy in zip(members, kept[group], strict=True):
+            yield data[: tensor.nbytes], copy
+            data = data[tensor.nbytes :]
+
+
+def _groups(tensors: list[torch.Tensor]) -> Iterator[slice]:
+    start = 0
+    size = 0
+    for index, tensor in enumerate(tensors):
+        if index > start and size + tensor.nbytes > ring.SLOT_SIZE:
+            yield slice(start, index)
+            start = index
+            size = 0
+        size += tensor.nbytes
+    if tensors:
+        yield slice(start, len(tensors))
+
+
+def _as_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the bytes of a tensor's elements in C order, without a copy if they are contiguous."""
+    dense = tensor.resolve_conj().resolve_neg().contiguous()
+    return dense.as_strided([dense.numel()], [1]).view(torch.uint8)

@@ -154,7 +154,7 @@ def stream_safetensors(
     stream ends. Once the last reference is gone, the tensor's memory is reused. For example,
     keeping only the address from `data_ptr` does not keep the data valid. Apart from the tensors
     that the caller keeps, a stream to the CPU reads into at most twice the size of its largest
-    tensor plus 192 MiB. On a device, it holds at most its largest tensor and 8 MiB.
+    tensor plus 192 MiB. On a device, it holds at most two tensors and 8 MiB.
 
     Closing or dropping the generator cancels its reads and frees the stream's memory, and so does
     an error. A forked child keeps the tensors that it inherits, but cannot continue the iteration.
