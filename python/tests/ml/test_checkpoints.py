@@ -2,7 +2,6 @@
 
 import collections
 import logging
-import os
 import random
 import subprocess
 import sys
@@ -16,7 +15,6 @@ import torch.distributed.checkpoint as dcp
 from torch.nn.parallel import DistributedDataParallel
 
 import kvd.torch
-from cluster import eventually
 from kvd._agent.files import Writer
 from kvd._checkpoints import directory, memory, stage
 from kvd._checkpoints.steps import MARK
@@ -109,7 +107,7 @@ def test_stages_of_a_pipeline(run):
         return {"model": model, optimizer_name: torch.optim.Adam(model.parameters())}
 
     def job():
-        threads = len(os.listdir("/proc/self/task"))
+        groups = dist.get_pg_count()
         for step in range(1, 6):
             with Checkpoints(run) as checkpoints:
                 with pytest.raises(kvd.InvalidError, match="stage of the pipeline"):
@@ -119,7 +117,7 @@ def test_stages_of_a_pipeline(run):
                 checkpoints.save(step, saved)
                 assert checkpoints.restore(state) == step
                 assert_same(state["model"].state_dict(), saved["model"].state_dict())
-        eventually(lambda: len(os.listdir("/proc/self/task")) <= threads + 3, timeout=10)
+        assert dist.get_pg_count() == groups + 1
 
     run_ranks(2, job)
 

@@ -166,10 +166,9 @@ class Checkpoints:
                 self._release()
 
     def _release(self) -> None:
-        group, self._group = self._group, None
-        if group and dist.is_initialized():
-            with contextlib.suppress(ValueError):  # the job has replaced all of its groups
-                dist.destroy_process_group(group)
+        if self._group and dist.is_initialized():
+            _idle_groups().append(self._group)
+        self._group = None
         if self._owns_client:
             self._client.close()
 
@@ -187,7 +186,9 @@ class Checkpoints:
         self.wait()
         # A save's collectives would otherwise interleave with those of training.
         if self._group is None and dist.is_initialized():
-            self._group = cast(dist.ProcessGroup, dist.new_group(backend="gloo"))
+            idle = _idle_groups()
+            group = idle.pop() if idle else dist.new_group(backend="gloo")
+            self._group = cast(dist.ProcessGroup, group)
 
     def _newest(self) -> int | None:
         """Return the newest complete step on rank 0, and None on the other ranks."""
@@ -302,6 +303,20 @@ class _BackgroundSave:
             log.error("failed to save step %d: %s", writer.step, self._error)
         finally:
             self._ended.set()
+
+
+_idle_by_world: dict[object, list[dist.ProcessGroup]] = {}
+
+
+def _idle_groups() -> list[dist.ProcessGroup]:
+    """Return the groups of closed `Checkpoints`, which later ones reuse.
+
+    Destroying a group right after its last collective can deadlock in PyTorch 2.6.
+    """
+    world = dist.group.WORLD
+    if world not in _idle_by_world:
+        _idle_by_world.clear()
+    return _idle_by_world.setdefault(world, [])
 
 
 _unreported: set[_BackgroundSave] = set()  # the saves for which the job has not waited
