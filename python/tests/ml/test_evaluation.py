@@ -149,6 +149,20 @@ def test_watching_optimizers_does_not_recompile_them():
     run_ranks(RANKS, run)
 
 
+def test_lightning_refuses_a_test_set_before_training():
+    import kvd.lightning
+    from lightning_job import Recorder, quiet_trainer
+
+    def run():
+        trainer = quiet_trainer(devices=RANKS, max_epochs=1)
+        data = kvd.lightning.DataModule(range(RANKS), test_dataset=range(RANKS + 1))
+        with pytest.raises(kvd.InvalidError, match=r"override DataModule\.test_dataloader"):
+            trainer.fit(Recorder(), datamodule=data)
+        assert trainer.global_step == 0
+
+    run_ranks(RANKS, run)
+
+
 def test_lightning_refuses_to_log_padding_at_the_start():
     import kvd.lightning
     from lightning_job import Recorder, quiet_trainer

@@ -42,7 +42,9 @@ def test_collectives_run_on_the_gpu_of_the_rank(monkeypatch):
     def run():
         assert gpus(is_initialized=False) == {dist.get_rank()}
         assert gpus(current=3, in_use=[0, 3]) == {3}, "after set_device"
-        assert gpus(in_use=[]) == {0}, "after set_device(0), which may create no context"
+        assert gpus(in_use=[]) == {dist.get_rank()}, "after get_device_name"
+        assert gpus(in_use=[0, dist.get_rank()]) == {dist.get_rank()}, "with a stray context"
+        assert gpus(in_use=[0]) == {0}, "after set_device(0)"
         assert gpus(in_use=[2]) == {2}, 'after model.to("cuda:2")'
         monkeypatch.setattr(dist.ProcessGroup, "bound_device_id", torch.device("cuda:3"))
         assert gpus(in_use=[0, 3]) == {3}

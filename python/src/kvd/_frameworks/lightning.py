@@ -111,7 +111,8 @@ class DataModule(_DataModule):
             with `sync_dist=True`, and predictions are then exact. These loaders use `batch_size`,
             `collate_fn` and the other options of PyTorch's loader, but never shuffle, drop or skip
             samples. For other options, override `val_dataloader` or its counterpart, and return a
-            loader with `group=self.group` and `padding=False`.
+            loader with `group=self.group` and `padding=False`. The ranks' last batches may differ
+            in size, so gather rows with TorchMetrics or `all_gather_object`, not `all_gather`.
     """
 
     __module__ = "kvd.lightning"
@@ -171,9 +172,10 @@ class DataModule(_DataModule):
             return
         if self._dataset is None:
             raise InvalidError("cannot fit: give the DataModule a dataset as its first argument")
-        if self._evaluation_datasets["val_dataloader"] is not None and trainer.limit_val_batches:
-            # Lightning may ask for this loader only after some epochs, which is too late to refuse.
-            self._evaluation_loader("val_dataloader")
+        for hook, dataset in self._evaluation_datasets.items():
+            # Lightning asks for these loaders only after training, which is too late to refuse.
+            if dataset is not None and (hook != "val_dataloader" or trainer.limit_val_batches):
+                self._evaluation_loader(hook)
         options: dict[str, Any] = self._options | {"ignore_padding": True}
         loader_class = _Loader
         if trainer.overfit_batches:
@@ -192,7 +194,11 @@ class DataModule(_DataModule):
             name: value for name, value in self._options.items() if name not in _TRAINING_OPTIONS
         }
         dataset = self._evaluation_datasets[hook]
-        return DataLoader(dataset, group=self.group, padding=False, **options)
+        try:
+            return DataLoader(dataset, group=self.group, padding=False, **options)
+        except InvalidError as error:
+            remedy = f"to give this loader other options, override DataModule.{hook}"
+            raise InvalidError(f"{error} ({remedy})") from None
 
 
 class _CheckPadding(_Callback):

@@ -137,7 +137,12 @@ def _gpu_of(group: dist.ProcessGroup) -> int:
     if group.bound_device_id is not None:
         return group.bound_device_id.index
     count = torch.cuda.device_count()
+    local = int(os.environ.get("LOCAL_RANK", dist.get_rank())) % count
     if not _has_used_cuda():
-        return int(os.environ.get("LOCAL_RANK", dist.get_rank())) % count
-    in_use = (gpu for gpu in range(count) if torch._C._cuda_hasPrimaryContext(gpu))
-    return torch.cuda.current_device() or next(in_use, 0)
+        return local
+    if selected := torch.cuda.current_device():
+        return selected
+    # Asking for a GPU's name initializes CUDA without a context, and loading a checkpoint can leave
+    # a stray context on GPU 0.
+    in_use = [gpu for gpu in range(count) if torch._C._cuda_hasPrimaryContext(gpu)]
+    return local if local in in_use or not in_use else in_use[0]

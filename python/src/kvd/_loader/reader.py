@@ -135,7 +135,9 @@ class Reader(torch.utils.data.Dataset[Any]):
             elif plan.options.padding:
                 yield self._replace_bad(Task(start, step), ids, part)
             else:
-                advice = "a pass without padding cannot replace it, so leave it out with a Subset"
+                advice = (
+                    "max_bad_samples does not apply without padding; leave it out with a Subset"
+                )
                 yield Batch(None, [], [], _describe(part.errors[0][1], advice).failure)
             ids = ids[size:]
 
