@@ -29,6 +29,7 @@ func (c *Client) isEmpty(ctx context.Context, dir string) bool {
 	if c.CheckBoundaries([]byte(dir)) != nil {
 		return false
 	}
+	//nolint:errcheck // An error does not show the directory to be empty either.
 	for range c.List(ctx, []byte(dir), KeysOnly(), Delimiter([]byte("/")), Limit(1)) {
 		return false
 	}

@@ -18,7 +18,7 @@ func TestSavesGetTheRoomOfDeletedValuesThatNobodyReads(t *testing.T) {
 	const valueBytes, driveBytes, saves = 3 << 20, 30 << 20, 15
 	withPlaced(t, 2, func(t *testing.T, w placedFixture) {
 		w.Refusal.Store(nil)
-		w.Ctx = t.Context() // The test outlasts the usual timeout.
+		w.Ctx = t.Context()     // The test outlasts the usual timeout.
 		time.Sleep(time.Minute) // A new leader collects nothing.
 		held := servertest.RandomValue(valueBytes / 2)
 		w.Store("held", held)

@@ -56,7 +56,7 @@ def address_of(memory: memoryview | mmap.mmap) -> int:
     """Return the address of contiguous memory. Unlike `ctypes`, accept one that is read-only."""
     description = _PyBuffer()
     _get_buffer(memory, description, 0)
-    address: int = description[0]
+    address = description[0] or 0  # ctypes gives None for a null pointer
     _release_buffer(description)
     return address
 
