@@ -120,6 +120,7 @@ func TestDeniedDirectoryOfAFinishedJobIsHealthy(t *testing.T) {
 	withIdleCluster(t, 0, func(t *testing.T, c *idleFixture) {
 		c.runJob("s3://lab/first/")
 		c.runJob("s3://lab/last/")
+		time.Sleep(time.Minute) // until the periodic check has seen both marks
 		for _, dir := range []string{"first/", "last/"} {
 			c.denied.Store(&dir)
 			time.Sleep(15 * time.Second)
