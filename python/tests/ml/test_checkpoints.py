@@ -101,6 +101,57 @@ def test_values_come_back_as_they_were_saved(run):
                 checkpoints.restore({"absent": absent})
 
 
+@pytest.mark.parametrize("kind", ["Adagrad", "LBFGS", "SparseAdam"])
+def test_state_that_only_training_creates(run, kind):
+    def new_job():
+        torch.manual_seed(0)
+        model = torch.nn.Embedding(3, 2, sparse=kind == "SparseAdam")
+        scale = torch.nn.Parameter(torch.ones(()))
+        parameters = [model.weight] if model.sparse else [model.weight, scale]
+        optimizer = getattr(torch.optim, kind)(parameters, 0.01)
+        state = {"model": model, "scale": scale, "optimizer": optimizer}
+        return state | {"lazy": torch.nn.LazyLinear(1), "best": torch.tensor(0)}
+
+    def step(state):
+        def closure():
+            state["optimizer"].zero_grad()
+            loss = (state["model"](torch.tensor([1])) * state["scale"]).square().sum()
+            loss.backward()
+            return loss
+
+        state["optimizer"].step(closure)
+
+    saved, state = new_job(), new_job()
+    step(saved)
+    saved["lazy"](torch.ones(5))
+    saved["best"] = torch.tensor(0.7)
+    saved["optimizer"].param_groups[0]["note"] = "added"
+    with Checkpoints(run) as checkpoints:
+        checkpoints.save(1, saved)
+        checkpoints.restore(state)
+        with pytest.raises(RuntimeError, match="size mismatch"):
+            checkpoints.restore({"lazy": torch.nn.Linear(4, 1)})
+    step(saved)
+    step(state)
+    assert state["optimizer"].param_groups[0]["note"] == "added"
+    assert (state["best"], state["scale"]) == (saved["best"], saved["scale"])
+    for name in "model", "lazy":
+        assert_same(state[name].state_dict(), saved[name].state_dict())
+
+
+def test_buffers_come_from_one_rank(run):
+    def job():
+        model = torch.nn.BatchNorm1d(9)
+        model(torch.rand(4, 9) * (dist.get_rank() + 1))
+        restored = torch.nn.BatchNorm1d(9)
+        with Checkpoints(run) as checkpoints:
+            checkpoints.save(1, {"model": model})
+            checkpoints.restore({"model": restored})
+        assert_same(restored.state_dict(), gather(model.state_dict())[0])
+
+    run_ranks(2, job)
+
+
 def test_stages_of_a_pipeline(run):
     def new_stage(optimizer_name):
         model = torch.nn.ModuleDict({f"layer {dist.get_rank()}": torch.nn.Linear(2, 2)})
@@ -208,7 +259,7 @@ def test_ranks_fail_and_fall_back_together(run, caplog):
     def job():
         rank = dist.get_rank()
         model = DistributedDataParallel(awkward_model())
-        state = {"model": model}
+        state = {"model": model, f"rank {rank}": rank}
         checkpoints = Checkpoints(run, keep=1)
         with pytest.raises(kvd.InvalidError, match="steps 0 and 1"):
             checkpoints.save(rank, state)

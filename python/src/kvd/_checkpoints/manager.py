@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import torch.distributed as dist
 from torch.distributed.checkpoint import state_dict_loader, state_dict_saver
 from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.metadata import Metadata
 from torch.distributed.checkpoint.planner import SavePlan
 from torch.distributed.checkpoint.storage import WriteResult
@@ -50,9 +51,9 @@ class Checkpoints:
 
     A *state* is a dictionary. Its values may be models, their optimizers, other objects with the
     methods `state_dict` and `load_state_dict`, tensors, and anything else that can be pickled.
-    Sharded models can be restored on any number of ranks. Whatever is not sharded is stored only
-    once, so give a value that differs among the ranks a name that includes the rank. In a pipeline,
-    likewise name each stage's optimizer after the stage.
+    Sharded models can be restored on any number of ranks. Whatever is not sharded is taken from
+    the lowest rank that has it, so give a value that each rank needs back a name that includes the
+    rank. In a pipeline, likewise name each stage's optimizer after the stage.
 
     Step 100 is stored in the directory `step-100`, by `StorageWriter`. Models and optimizers have
     the format of `torch.distributed.checkpoint.state_dict.get_state_dict`, so PyTorch can load them
@@ -125,14 +126,16 @@ class Checkpoints:
         """Load the newest complete checkpoint into `state`, and return its step.
 
         The result is None only if there is no complete checkpoint. Objects and tensors are changed
-        in place, and other values are replaced in the dictionary. A saved tensor for which a value
-        has no tensor yet is created on the CPU. `state` may omit some of the saved names, such as
-        the optimizer's. After an error, the state is undefined.
+        in place, and other values are replaced in the dictionary. A tensor is replaced too if the
+        saved one has another shape or type, except that floating-point types are converted. `state`
+        may omit some of the saved names, such as the optimizer's. After an error, the state is
+        undefined.
 
         Raises:
             InvalidError: The checkpoint has a value under one of the state's names for which the
                 state has no place, as if the model had lost a layer.
-            RuntimeError, ValueError: The checkpoint lacks a value, or has one of another shape.
+            RuntimeError, ValueError: The checkpoint lacks a value, or a model's tensor has another
+                shape.
         """
         self._begin_call()
         self._steps = None
@@ -245,8 +248,13 @@ class _StepWriter(StorageWriter):
 
     def save(self, state_dict: dict[str, Any], group: dist.ProcessGroup | None) -> None:
         try:
+            # By default, DCP takes each replicated value from any rank. But the ranks' buffers,
+            # such as the statistics of BatchNorm, differ, and must not be mixed.
+            planner = DefaultSavePlanner(dedup_save_to_lowest_rank=True)
             with _calling_dcp():
-                state_dict_saver.save(state_dict, storage_writer=self, process_group=group)
+                state_dict_saver.save(
+                    state_dict, storage_writer=self, planner=planner, process_group=group
+                )
         except BaseException:
             if self._steps:
                 self._steps.forget(self.step)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Iterator, Mapping, MutableMapping
 from typing import Any
 
 import torch
@@ -13,15 +14,20 @@ from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torch.distributed.checkpoint.planner import LoadPlan
 from torch.distributed.checkpoint.stateful import Stateful
+from torch.nn.parameter import is_lazy
 
 from .._base.log import counted
+from .._base.tensor_bytes import is_plain
 from .._errors import InvalidError
 from .structure import leaf_names, leaves, rebuild, structure_of
 
 State = Mapping[str, Any]
 
-_HANDLED_BY_PYTORCH = torch.nn.Module, torch.optim.Optimizer
-_STRUCTURE = ":structure"  # follows the name of any other value
+_STRUCTURE = ":structure"  # follows the name of any value but a model
+_WITHOUT_EMPTY_STEP = (
+    torch.optim.LBFGS,
+    torch.optim.SparseAdam,
+)  # need a closure, or sparse gradients
 
 
 def for_saving(state: State) -> dict[str, Any]:
@@ -29,7 +35,7 @@ def for_saving(state: State) -> dict[str, Any]:
     result = {}
     for name in _names(state):
         result[name] = _state_dict(state, name, initialize=False)
-        if not isinstance(state[name], _HANDLED_BY_PYTORCH):
+        if not isinstance(state[name], torch.nn.Module):
             result[name + _STRUCTURE] = (structure_of(result[name]),)  # a tuple is one leaf
     return result
 
@@ -82,11 +88,12 @@ class Restoration:
 
     def prepare(self) -> dict[str, Any]:
         for name in self._names:
-            value = self._state[name]
             fresh = self._fresh[name] = _state_dict(self._state, name, initialize=True)
-            if isinstance(value, torch.optim.Optimizer):
-                self._drop_unsaved(name, fresh["state"])
-            if isinstance(value, _HANDLED_BY_PYTORCH):
+            if isinstance(self._state[name], torch.nn.Module):
+                # The stages of a pipeline differ, so each rank asks for what its own model has.
+                for key, value in fresh.items():
+                    if isinstance(value, torch.Tensor):
+                        fresh[key] = self._place_for(f"{name}.{key}", value)
                 self._loaded[name] = fresh
                 continue
             fresh_leaves = leaves(fresh, name)
@@ -100,15 +107,14 @@ class Restoration:
             value = state[name]
             if isinstance(value, torch.nn.Module):
                 distributed.set_model_state_dict(value, self._loaded[name])
-            elif isinstance(value, torch.optim.Optimizer):
-                model = _model_of(state, name)
-                distributed.set_optimizer_state_dict(model, value, self._loaded[name])
+                continue
+            saved = rebuild(self._structure(name), name, self._loaded, self._fresh[name])
+            if isinstance(value, torch.optim.Optimizer):
+                _set_optimizer_state_dict(_model_of(state, name), value, saved)
+            elif isinstance(value, Stateful):
+                value.load_state_dict(saved)
             else:
-                saved = rebuild(self._structure(name), name, self._loaded, self._fresh[name])
-                if isinstance(value, Stateful):
-                    value.load_state_dict(saved)
-                else:
-                    state[name] = saved
+                state[name] = saved
 
     def _structure(self, name: str) -> Any:
         if saved := self.structures.get(name + _STRUCTURE):
@@ -117,25 +123,28 @@ class Restoration:
         return structure_of(self._fresh[name]) or None
 
     def _place_for(self, key: str, fresh: Any) -> Any:
-        """Return the leaf into which DCP can load the saved one."""
+        """Return the leaf into which DCP can load the saved one.
+
+        That is the fresh tensor if it can hold the saved one. Otherwise it is a new tensor, and the
+        object's `load_state_dict` decides whether to accept it, as a lazy module does.
+        """
         saved = self._metadata.state_dict_metadata.get(key)
         if not isinstance(saved, TensorStorageMetadata):
             return None
-        if isinstance(fresh, torch.Tensor):
-            return fresh
+        dtype = saved.properties.dtype
+        is_tensor = isinstance(fresh, torch.Tensor)
+        if is_tensor and not is_lazy(fresh):
+            both_float = fresh.is_floating_point() and dtype.is_floating_point
+            fits = fresh.shape == saved.size and (fresh.dtype == dtype or both_float)
+            if fits or not is_plain(fresh):
+                return fresh
         if len(saved.chunks) > 1:
             raise InvalidError(
-                f"cannot restore: the state has no place for the sharded tensor {key!r}; create it "
-                "before you restore, or give its model or optimizer a name of its own in state"
+                f"cannot restore: the state has no place for the sharded tensor {key!r} of shape "
+                f"{tuple(saved.size)}; create it as the saving job did before you restore, or give "
+                "its model or optimizer a name of its own in state"
             )
-        return torch.empty(saved.size, dtype=saved.properties.dtype, device="cpu")
-
-    def _drop_unsaved(self, name: str, moments: dict[str, Any]) -> None:
-        """Ask for no state of the parameters that had never had a gradient."""
-        saved = {path[:3] for path in (self._metadata.planner_data or {}).values()}
-        for parameter in moments:
-            if (name, "state", parameter) not in saved:
-                moments[parameter] = {}
+        return torch.empty(saved.size, dtype=dtype, device=fresh.device if is_tensor else "cpu")
 
 
 def _names(state: State) -> list[str]:
@@ -172,17 +181,35 @@ def _contains_stateful(value: Any) -> bool:
 def _optimizer_state_dict(
     model: torch.nn.Module, optimizer: torch.optim.Optimizer, initialize: bool
 ) -> Any:
-    # If an optimizer has no state and no gradients, PyTorch creates its state with an empty step.
-    # A load needs that. In a save, it would advance the count of steps, and so change the training.
-    if initialize:
+    # A load needs the state that PyTorch creates with an empty step, since that is sharded like the
+    # parameters. In a save, the step would be counted, and so change the training.
+    if initialize and not isinstance(optimizer, _WITHOUT_EMPTY_STEP):
         optimizer.zero_grad(set_to_none=True)
-    if initialize or optimizer.state:
         return distributed.get_optimizer_state_dict(model, optimizer)
-    optimizer.state[_parameters(optimizer)[0]] = {}
+    with _without_empty_step(optimizer):
+        return distributed.get_optimizer_state_dict(model, optimizer)
+
+
+def _set_optimizer_state_dict(
+    model: torch.nn.Module, optimizer: torch.optim.Optimizer, saved: Any
+) -> None:
+    for group in saved["param_groups"]:
+        for parameter in group["params"]:
+            saved["state"].setdefault(parameter, {})  # it may never have had a gradient
+    with _without_empty_step(optimizer):
+        distributed.set_optimizer_state_dict(model, optimizer, saved)
+
+
+@contextlib.contextmanager
+def _without_empty_step(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """Keep PyTorch from taking the step with which it fills an optimizer that has no state."""
+    first = _parameters(optimizer)[0]
+    optimizer.state.setdefault(first, {})
     try:
-        return distributed.get_optimizer_state_dict(model, optimizer)
+        yield
     finally:
-        optimizer.state.clear()
+        if not optimizer.state[first]:
+            del optimizer.state[first]
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -192,7 +219,12 @@ def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 def _model_of(state: State, name: str) -> torch.nn.Module:
     """Return a module that has all of an optimizer's parameters, and so gives them names."""
     wanted = set(map(id, _parameters(state[name])))
-    models = {n: state[n] for n in sorted(state) if isinstance(state[n], torch.nn.Module)}
+    models = {}
+    for other in sorted(state):
+        if isinstance(state[other], torch.nn.Module):
+            models[other] = state[other]
+        elif isinstance(state[other], torch.nn.Parameter):
+            models[other] = torch.nn.ParameterList([state[other]])
     owners = {n: m for n, m in models.items() if not wanted.isdisjoint(map(id, m.parameters()))}
     for model in owners.values():
         if wanted.issubset(map(id, model.parameters())):
@@ -200,8 +232,8 @@ def _model_of(state: State, name: str) -> torch.nn.Module:
     together = torch.nn.ModuleDict({f"{n.replace('.', '_')}_": m for n, m in owners.items()})
     if not wanted.issubset(map(id, together.parameters())):
         raise InvalidError(
-            f"the optimizer state[{name!r}] has parameters that no model in state has; add their "
-            "module to state, and create the optimizer after the model has been sharded"
+            f"the optimizer state[{name!r}] has parameters that no model in state has; add them, "
+            "or their module, to state, and create the optimizer after the model has been sharded"
         )
     return together
 

@@ -58,6 +58,8 @@ class StorageWriter(storage.StorageWriter):
     or the container lacks the memory, `dcp.async_save` raises `ExhaustedError`. Tensors that are
     not plain and dense, or shards of such tensors, are instead copied on their own device.
 
+    As with any writer, only the future that `dcp.async_save` returns reports that save's failure.
+
     The file `.metadata` is written last, and only if all ranks have stored their data. Each save
     gives its data files new names. If the path already has a checkpoint, that one thus stays whole
     until `.metadata` is replaced, and its files are deleted afterward.
