@@ -188,7 +188,7 @@ func awaitListing(ctx context.Context, list func(context.Context) (bool, error),
 // Stop waits until programs no longer use the mount or ctx is done, and then fails all further
 // calls. It commits the files that are open for appending, or as a standard output or error. Other
 // files with uncommitted changes keep their previous contents, and the returned error names them. It
-// also reports the writes that the cluster has lost.
+// also reports the writes that the cluster has lost, and the renames of directories that have not ended.
 //
 // Stop does not unmount, because a job that is still running would then write to the local
 // directory beneath the mount.
@@ -207,7 +207,7 @@ func (m *Mount) Stop(ctx context.Context) error {
 		err = errors.New("stop: programs were still using the mount, and now get errors")
 	}
 	m.conn.Disconnect()
-	err = errors.Join(err, m.fs.CommitLogs())
+	err = errors.Join(err, m.fs.CommitLogs(), m.fs.CheckRenames())
 	// A host that shuts down may stop its node first, whose own exit status then speaks for the writes.
 	if loss := m.fs.CheckLoss(); errors.Is(loss, filesystem.ErrLossUnknown) {
 		m.log.Warn("stopping without an answer from the cluster", "err", loss)

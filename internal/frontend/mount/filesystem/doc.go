@@ -20,8 +20,8 @@
 // removed.go, the kernel's retry of an open in retry.go, and restoring inodes and handles after a restart
 // in restore.go.
 //
-// Mutexes are acquired in the order FS.renames, file.versionMu, file.mu, lockTable.updateSem,
-// and then those of the tables, which are never held across a request to the cluster.
+// Mutexes are acquired in the order FS.names, FS.renames, file.versionMu, file.mu,
+// lockTable.updateSem, and then those of the tables, which are never held across a request to the cluster.
 //
 // # Versions and inodes
 //

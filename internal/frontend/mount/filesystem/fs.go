@@ -63,6 +63,7 @@ type FS struct {
 	nameCheck nameCheck
 	refusals  *lockRefusals
 
+	names   *nameLock
 	renames *renameLock
 }
 
@@ -97,6 +98,7 @@ func New(cfg Config, kernel Kernel) *FS {
 	fs.files = fileTable{env: fs.fileEnv, open: map[*inode]*countedFile{}}
 	fs.retries = retryTable{files: &fs.files, pending: map[retryID]*retry{}}
 	fs.refusals = newLockRefusals()
+	fs.names = newNameLock()
 	fs.renames = newRenameLock(fs.inodes)
 	var service lockService = localLockService{}
 	if sharesLocks(cfg) {
@@ -157,6 +159,7 @@ func (fs *FS) locate(dirID uint64, name string) (dentry, string) {
 }
 
 func (fs *FS) Lookup(_ <-chan struct{}, in *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
+	fs.names.awaitName(dentry{fs.inodes.get(in.NodeId), name})
 	l, key := fs.locate(in.NodeId, name)
 	if len(name) > maxName || len(key) > kvd.MaxKeySize {
 		return fuse.Status(syscall.ENAMETOOLONG)

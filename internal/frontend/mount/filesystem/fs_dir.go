@@ -148,6 +148,7 @@ func (fs *FS) seek(d *dirHandle, position uint64) ([]entry, error) {
 // lookup for each entry.
 func (fs *FS) ReadDirPlus(_ <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
 	d := fs.dirs.get(in.Fh)
+	fs.names.awaitDir(d.node)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	position, err := fs.findPosition(d, in.Offset)
@@ -291,10 +292,14 @@ func (fs *FS) Rename(_ <-chan struct{}, in *fuse.RenameIn, oldName, newName stri
 	}
 	from := dentry{fs.inodes.get(in.NodeId), oldName}
 	to := dentry{fs.inodes.get(in.Newdir), newName}
+	unlock := fs.names.lock(from, to)
+	defer unlock()
 	n := fs.inodes.at(from)
 	if n == nil {
 		return fs.status("rename", from.parent, errLookUpAgain)
 	}
+	unpin := fs.inodes.pin(n, to.parent)
+	defer unpin()
 	if fs.inodes.copyOf(n).isDir {
 		return fs.status("rename", n, fs.renameDir(n, from, to))
 	}

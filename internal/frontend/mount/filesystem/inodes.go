@@ -290,6 +290,25 @@ func (t *inodeTable) forget(id, lookups uint64) {
 	}
 }
 
+// pin keeps some inodes and the directories above them in the table until unpin is called, even if the kernel
+// forgets them. The kernel does that during a request only if it no longer waits for the reply.
+func (t *inodeTable) pin(nodes ...*inode) (unpin func()) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	var ids []uint64
+	for _, n := range nodes {
+		for ; n.parent != nil; n = n.parent {
+			n.lookups++
+			ids = append(ids, n.id)
+		}
+	}
+	return func() {
+		for _, id := range ids {
+			t.forget(id, 1)
+		}
+	}
+}
+
 // removeNameLocked makes the name l refer to no inode. An inode that had the name stays in the
 // table until the kernel forgets it.
 func (t *inodeTable) removeNameLocked(l dentry) {

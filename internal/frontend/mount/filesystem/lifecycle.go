@@ -95,9 +95,21 @@ func (fs *FS) Start(ctx context.Context) {
 	}
 }
 
-// Idle reports whether no file has uncommitted writes and nothing has been modified through this
-// mount for at least d.
-func (fs *FS) Idle(d time.Duration) bool { return fs.inodes.isIdle(d) }
+// Idle reports whether no file has uncommitted writes, no rename is running, and nothing has been modified
+// through this mount for at least d.
+func (fs *FS) Idle(d time.Duration) bool { return len(fs.names.running()) == 0 && fs.inodes.isIdle(d) }
+
+// CheckRenames returns an error for each directory that would be partly renamed if the mount stopped now.
+func (fs *FS) CheckRenames() error {
+	var errs []error
+	for _, r := range fs.names.running() {
+		if n := fs.inodes.at(r.from); n != nil && fs.inodes.copyOf(n).isDir {
+			command := fs.tree.finishCommand(fs.inodes.key(n), fs.keyOf(r.to, attr{isDir: true}))
+			errs = append(errs, fmt.Errorf("stop: %s: %s", partlyRenamed, command))
+		}
+	}
+	return errors.Join(errs...)
+}
 
 // CommitLogs commits the files that are open for appending, or as a standard output or error. It
 // returns an error after commitTimeout instead of waiting through an outage.

@@ -464,8 +464,7 @@ func (t tree) renameDir(from, to string, log *slog.Logger) error {
 		err = t.timeoutError()
 	}
 	if err != nil && (begun || deleting) {
-		log.Error("a directory is partly renamed; delete neither it nor its destination, and run the command to finish",
-			"command", t.finishCommand(from, to))
+		log.Error(partlyRenamed, "command", t.finishCommand(from, to))
 	}
 	// These causes are not wrapped, so that the program gets EIO. It would take EEXIST, ENOENT or EACCES
 	// to mean that the source is intact.
@@ -479,6 +478,9 @@ func (t tree) renameDir(from, to string, log *slog.Logger) error {
 	}
 	return err
 }
+
+const partlyRenamed = "a directory is partly renamed; delete neither it nor its destination, " +
+	"and run the command to finish"
 
 // finishCommand returns the command line that finishes the rename of a directory.
 func (t tree) finishCommand(from, to string) string {

@@ -404,6 +404,10 @@ func (c *Conn) EndWaits(timeout time.Duration) {
 		caller := Thread(r.header.Pid).Status()
 		hidden := caller.Process() == UnknownProcess
 		switch {
+		case caller.dying() && isRename(r.header.Opcode):
+			// The caller never sees the error. EINTR tells the kernel that the rename may yet happen, so that
+			// it looks both names up again instead of keeping the old name for the renamed inode.
+			c.failEarly(r.header.Unique, syscall.EINTR)
 		case caller.dying():
 			c.failEarly(r.header.Unique, r.interruptErrno)
 		case hidden && r.interrupted && age >= hiddenCallerTimeout:

@@ -122,6 +122,8 @@ func readKindOf(request []byte) readKind {
 	return notARead
 }
 
+func isRename(opcode uint32) bool { return opcode == opRename || opcode == opRename2 }
+
 // hasCaller reports whether a program waits for the answer to a request.
 func hasCaller(opcode uint32) bool {
 	switch opcode {
