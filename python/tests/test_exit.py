@@ -131,6 +131,23 @@ def test_writer_waits(job, writable_s3, in_bucket, name):
 
 
 @pytest.mark.parametrize(
+    ("handler", "status"),
+    [
+        ("logging.StreamHandler(fs.open(url + '/log', 'a'))", 0),
+        ("logging.StreamHandler(file := fs.open(url + '/log', 'w'))", 0),
+        ("logging.StreamHandler(fsspec.open(f'kvd://{url}/log', 'a', writable=url).open())", 0),
+        ("logging.StreamHandler(fs.open(url + '/log', 'a'))", 3),
+    ],
+    ids=["append", "new global", "fsspec.open", "failed job"],
+)
+def test_log_that_is_left_open_is_stored(job, in_bucket, handler, status):
+    setup = f"import logging; log = logging.getLogger('job.train'); log.addHandler({handler})"
+    with job(f"{setup}; log.error('step 1'); sys.exit({status})") as process:
+        assert process.wait() == status, process.stderr.read()
+    assert in_bucket("log") == b"step 1\n"
+
+
+@pytest.mark.parametrize(
     "statement",
     [
         WAITS["exit"],

@@ -23,6 +23,7 @@ from __future__ import annotations
 import contextlib
 import io
 import itertools
+import logging
 import opcode
 import os
 import sys
@@ -354,6 +355,19 @@ def _raise_at_exit() -> None:
     _raise(saves)
 
 
+def _release_logs() -> None:
+    """Point log handlers at `sys.stderr` in place of open files, so that those can be finalized.
+
+    Module `logging` keeps its handlers until the interpreter can no longer store a file.
+    """
+    for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
+        for handler in getattr(logger, "handlers", ()):  # a placeholder has none
+            if isinstance(handler, logging.StreamHandler):
+                file = getattr(handler.stream, "buffer", None)
+                if isinstance(file, AtomicFile) and file._save in _open:
+                    handler.setStream(sys.stderr)
+
+
 def _end_open_files() -> None:
     """Discard the files that are open at exit, unless their finalizers can store them.
 
@@ -369,6 +383,7 @@ def _end_open_files() -> None:
     fail_if_any_remain(_open)
 
 
+on_exit(_release_logs)
 on_exit(_end_open_files)
 on_normal_exit(_raise_at_exit)
 

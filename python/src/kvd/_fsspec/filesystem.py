@@ -54,7 +54,8 @@ class KvdFileSystem(Changes):
     - A file that is never closed is stored when it is garbage-collected, if it appends or replaces
       nothing.
     - A file that is written through `simplecache::` or a similar cache reaches kvd only when it is
-      closed. It is discarded if an exception ends its `with` block, and is otherwise stored.
+      closed. It is then stored, unless an exception has ended its `with` block. fsspec does not
+      tell kvd of such a file before, so **nothing reports it if it is never closed**.
 
     Closing a file also syncs it, so you can ignore PyTorch's warning about fsync.
 
