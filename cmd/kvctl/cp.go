@@ -113,8 +113,8 @@ func newCopyCommand(s *settings, rename bool, cmd *cobra.Command) *cobra.Command
 				"--prefix cannot be combined with --if-version or --if-source-version, because each key has its own version")
 		}
 		// The SDK refuses this too, but a mistake in the arguments should print no summary of a job.
-		if strings.HasPrefix(src, dst) || strings.HasPrefix(dst, src) {
-			return usagef("prefixes %q and %q overlap; go through a third prefix that overlaps neither", src, dst)
+		if err := core.CheckOverlap("", src, "", dst); err != nil {
+			return err
 		}
 		tree := core.Tree{Source: src, Target: dst, Mode: literal.mode()}
 		return s.copyTree(cmd, rename, tree, opts, *skipInvalid)

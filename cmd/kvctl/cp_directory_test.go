@@ -29,3 +29,14 @@ func TestKeyWithTheNameOfADirectory(t *testing.T) {
 		sh.run("put a two") // the store has no directories
 	})
 }
+
+func TestOverlappingPrefixesGetARemedyThatWorks(t *testing.T) {
+	withShell(t, func(t *testing.T, sh shell) {
+		sh.run("put step-1.tmp/model weights")
+		err := sh.try("mv --prefix step-1.tmp step-1").err
+		require.Equal(t, exitUsage, exitCode(err))
+		require.ErrorContains(t, err, `write "step-1.tmp/" and "step-1/"`)
+		sh.run("mv --prefix step-1.tmp/ step-1/")
+		require.ErrorContains(t, sh.try("mv --prefix step-1 step-1/old").err, "overlap; go through a third prefix")
+	})
+}

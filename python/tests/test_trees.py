@@ -64,6 +64,13 @@ def test_ambiguous_prefixes_change_nothing(runs, tmp_path):
     assert runs.delete_prefix("step-1", literal=True) == 2
 
 
+def test_overlapping_prefixes_get_a_remedy_that_works(runs):
+    runs.put("step-1.tmp/model", b"1")
+    with pytest.raises(kvd.InvalidError, match=r'write "step-1\.tmp/" and "step-1/"'):
+        runs.rename_prefix("step-1.tmp", "step-1")
+    assert runs.rename_prefix("step-1.tmp/", "step-1/") == 1
+
+
 def test_local_errors_are_os_errors(runs, url, tmp_path):
     with pytest.raises(FileNotFoundError):
         runs.upload_prefix(tmp_path / "missing", "a/")

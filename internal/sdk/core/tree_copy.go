@@ -83,15 +83,33 @@ func (t *transfer) checkCopy() error {
 	case t.tree.Pairs != nil:
 		return nil
 	}
-	if a, b := t.from.locate(src), t.to.locate(dst); strings.HasPrefix(a, b) || strings.HasPrefix(b, a) {
-		return fmt.Errorf("%w: prefixes %q and %q overlap; go through a third prefix that overlaps neither",
-			kvd.ErrInvalid, src, dst)
-	}
-	err := cmp.Or(checkSize("prefix", []byte(src), []byte(dst)), t.to.CheckBoundaries([]byte(dst)))
+	err := cmp.Or(
+		CheckOverlap(t.from.locate(""), src, t.to.locate(""), dst),
+		checkSize("prefix", []byte(src), []byte(dst)),
+		t.to.CheckBoundaries([]byte(dst)),
+	)
 	if err != nil || !t.renames {
 		return err
 	}
 	return t.from.CheckBoundaries([]byte(src))
+}
+
+// CheckOverlap returns [kvd.ErrInvalid] if one prefix of a transfer starts with the other. Each prefix is relative
+// to its root.
+func CheckOverlap(srcRoot, src, dstRoot, dst string) error {
+	overlap := func(src, dst string) bool {
+		return strings.HasPrefix(srcRoot+src, dstRoot+dst) || strings.HasPrefix(dstRoot+dst, srcRoot+src)
+	}
+	if !overlap(src, dst) {
+		return nil
+	}
+	remedy := "go through a third prefix that overlaps neither"
+	srcDir := strings.TrimSuffix(src, "/") + "/"
+	dstDir := strings.TrimSuffix(dst, "/") + "/"
+	if src != "" && dst != "" && !overlap(srcDir, dstDir) {
+		remedy = fmt.Sprintf("write %q and %q for the directories, or else %s", srcDir, dstDir, remedy)
+	}
+	return fmt.Errorf("%w: prefixes %q and %q overlap; %s", kvd.ErrInvalid, src, dst, remedy)
 }
 
 // locate returns a name for a key that is the same in all Clients.
