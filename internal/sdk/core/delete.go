@@ -36,14 +36,9 @@ func (c *Client) deletePrefix(ctx context.Context, prefix []byte, mode PrefixMod
 	return deleted, nil
 }
 
-// DeleteAll is like [Client.DeletePrefix], but accepts an empty prefix. As it proceeds, it calls deleted with the
-// number of keys that it has just removed and the size of their values. It describes the names that remain because
-// the listing omits them.
-func (c *Client) DeleteAll(ctx context.Context, prefix []byte, deleted func(keys, bytes int64)) (kvd.Skipped, error) {
-	return c.DeleteTree(ctx, prefix, UnambiguousPrefix, deleted)
-}
-
-// DeleteTree is like [Client.DeleteAll], but the mode says how to read the prefix.
+// DeleteTree is like [Client.DeletePrefix], but accepts an empty prefix, and the mode says how to read the prefix.
+// As it proceeds, it calls deleted with the number of keys that it has just removed and the size of their values.
+// It describes the names that remain because the listing omits them.
 func (c *Client) DeleteTree(
 	ctx context.Context, prefix []byte, mode PrefixMode, deleted func(keys, bytes int64),
 ) (kvd.Skipped, error) {

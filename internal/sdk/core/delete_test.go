@@ -55,7 +55,7 @@ func TestDeleteNewestFirstKeepsTheFilesOfARewrittenMarker(t *testing.T) {
 	put(data, "weights")
 	put(marker, "first")
 	var sizes []int
-	_, err = c.DeleteAll(ctx, nil, func(_, bytes int64) { sizes = append(sizes, int(bytes)) })
+	_, err = c.DeleteTree(ctx, nil, UnambiguousPrefix, func(_, bytes int64) { sizes = append(sizes, int(bytes)) })
 	require.NoError(t, err)
 	require.Equal(t, []int{len("first"), len("weights")}, sizes, "the marker must go first")
 }

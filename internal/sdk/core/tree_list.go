@@ -71,18 +71,26 @@ func (c *Client) listKeys(ctx context.Context, keys []string) object.Pages {
 // findKeys describes those of some keys that exist. If inOrder is set, the result is like that of
 // [Client.ListInWriteOrder].
 func (c *Client) findKeys(ctx context.Context, keys []string, inOrder bool) ([]kvd.Item, error) {
-	var found []object.Item
-	for page, err := range c.listKeys(ctx, keys) {
-		if err != nil {
-			return nil, err
-		}
-		found = append(found, page...)
+	found, err := collect(c.listKeys(ctx, keys))
+	if err != nil {
+		return nil, err
 	}
 	if !inOrder {
 		return convert(found, c.itemOf), nil
 	}
 	ordered, err := c.objects.InWriteOrder(ctx, found)
 	return convert(ordered, c.orderedItemOf), err
+}
+
+// collect returns the items of all pages.
+func collect(pages object.Pages) (items []object.Item, _ error) {
+	for page, err := range pages {
+		if err != nil {
+			return nil, err
+		}
+		items = append(items, page...)
+	}
+	return items, nil
 }
 
 func (c *Client) orderedItemOf(it object.OrderedItem) kvd.Item {

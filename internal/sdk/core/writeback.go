@@ -55,21 +55,15 @@ func (c *Client) ListInWriteOrder(
 	ctx context.Context, prefix []byte, include func(key []byte) bool,
 ) ([]kvd.Item, kvd.Skipped, error) {
 	var skipped kvd.Skipped
-	query := object.Query{
-		Prefix:      slices.Concat(c.prefix, prefix),
-		Consistency: c.objects.DefaultConsistency(),
-		Skipped:     &skipped,
+	listed, err := collect(c.listPrefix(ctx, string(prefix), &skipped))
+	if err != nil {
+		return nil, skipped, err
 	}
-	ordered, err := c.objects.ListInWriteOrder(ctx, query, func(key []byte) bool {
-		return include == nil || include(key[len(c.prefix):])
-	})
-	items := convert(ordered, func(it object.OrderedItem) kvd.Item {
-		item := c.itemOf(it.Item)
-		item.JoinsWave = it.JoinsWave
-		return item
-	})
-	isOwnMarker := func(it kvd.Item) bool { return len(it.Key) == 0 } // of the Client's prefix
-	return slices.DeleteFunc(items, isOwnMarker), skipped, err
+	if include != nil {
+		listed = slices.DeleteFunc(listed, func(it object.Item) bool { return !include(c.ownKey(it.Key)) })
+	}
+	ordered, err := c.objects.InWriteOrder(ctx, listed)
+	return convert(ordered, c.orderedItemOf), skipped, err
 }
 
 // OrderedByCommit makes a large new value reach the origin after all changes that precede its commit, and not

@@ -53,25 +53,11 @@ type keyWriteIDs struct {
 	queued string // of the newest change that awaits upload, if any
 }
 
-// An OrderedItem is an item of ListInWriteOrder.
+// An OrderedItem is an item of InWriteOrder.
 type OrderedItem struct {
 	Item
 	Place
 	JoinsWave bool // see kvd.Item
-}
-
-// ListInWriteOrder returns the items that q selects and include accepts, as InWriteOrder does.
-func (ns *Namespace) ListInWriteOrder(
-	ctx context.Context, q Query, include func(key []byte) bool,
-) ([]OrderedItem, error) {
-	var items []Item
-	for page, err := range ns.List(ctx, q) {
-		if err != nil {
-			return nil, err
-		}
-		items = append(items, slices.DeleteFunc(page, func(it Item) bool { return !include(it.Key) })...)
-	}
-	return ns.InWriteOrder(ctx, items)
 }
 
 // InWriteOrder returns listed items from the oldest to the newest, but with likely markers delayed (markers.go). It

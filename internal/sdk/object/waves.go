@@ -25,7 +25,7 @@ import (
 //  1. Each object is stored with an origin.WriteSpan, which says when its write began and was committed. A
 //     cluster takes those from its log, and a client without a cluster numbers its own writes. Times, names and
 //     sizes say nothing about concurrency.
-//  2. ListInWriteOrder goes through the files from the oldest. A file joins the current wave if its span overlaps
+//  2. InWriteOrder goes through the files from the oldest. A file joins the current wave if its span overlaps
 //     the spans of all files in that wave. Any other file, with or without a span, begins a new wave. A wave
 //     thus only joins neighbors in the order of writes. Another program's files have no spans, and form
 //     a wave if they have the same time.
@@ -92,7 +92,7 @@ func inParallel(items iter.Seq2[int, kvd.Item], limit int, do func(int) error) e
 	return calls.Wait()
 }
 
-// DeleteNewestFirst deletes the listed versions of some items of ListInWriteOrder, whose keys are relative to
+// DeleteNewestFirst deletes the listed versions of some items of InWriteOrder, whose keys are relative to
 // prefix. It calls deleted, never concurrently, with each item that still existed.
 func (ns *Namespace) DeleteNewestFirst(
 	ctx context.Context, prefix []byte, items []kvd.Item, deleted func(kvd.Item),

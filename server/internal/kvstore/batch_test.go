@@ -127,7 +127,8 @@ func TestDeletePrefix(t *testing.T) {
 		woken := servertest.StartWait(t, c.Dial(), prefix+"large", version)
 
 		var keys, bytes int64
-		_, err := c.Client.DeleteAll(ctx, []byte(prefix), func(k, b int64) { keys, bytes = keys+k, bytes+b })
+		count := func(k, b int64) { keys, bytes = keys+k, bytes+b }
+		_, err := c.Client.DeleteTree(ctx, []byte(prefix), core.UnambiguousPrefix, count)
 		require.NoError(t, err)
 		require.EqualValues(t, len(small)+1, keys)
 		require.EqualValues(t, len(small)+largeSize, bytes)
