@@ -129,7 +129,7 @@ class TestFileSystem(Fixtures):
             ("d/a", "d/", {}, ["d/a", "d/s/b"]),
             ("d/*", "e/", {}, ["d/s/b", "e/a"]),
             ("d", "e", {"recursive": True}, ["e/a", "e/s/b"]),
-            ("d", "d/old", {"recursive": True}, ["d/old/a", "d/old/s/b"]),
+            ("d/*", "d/old/", {"recursive": True}, ["d/old/a", "d/old/s/b"]),
             ("d/*", "e/", {"recursive": True, "maxdepth": 1}, ["d/s/b", "e/a"]),
         ],
     )
@@ -137,6 +137,14 @@ class TestFileSystem(Fixtures):
         fs.pipe({f"{fs_path}/d/a": b"a", f"{fs_path}/d/s/b": b"b"})
         fs.mv(f"kvd://{fs_path}/{source}", f"{fs_path}/{target}", **options)
         assert fs.find(fs_path) == [f"{fs_path}/{name}" for name in want]
+
+    @pytest.mark.parametrize(("source", "target"), [("d", "d/in"), ("d", "d/"), ("d/*", "d/s/")])
+    def test_move_into_itself(self, fs, fs_path, source, target):
+        files = {f"{fs_path}/d/a": b"a", f"{fs_path}/d/s/b": b"b"}
+        fs.pipe(files)
+        with pytest.raises(kvd.InvalidError, match="into itself"):
+            fs.mv(f"{fs_path}/{source}", f"{fs_path}/{target}", recursive=True)
+        assert fs.find(fs_path) == list(files)
 
     def test_remove_directory(self, fs, fs_path):
         fs.pipe(f"{fs_path}/a", b"a")

@@ -105,6 +105,7 @@ class Changes(Transfers):
             if count > 1:
                 raise InvalidError(f"cannot move {count} files to {target!r}; move them one by one")
         if recursive:
+            self._check_not_into_itself(pairs)
             self._check_complete(path1, pairs, "rename the directory there")
         # A pattern that matches one file may be the rest of an interrupted move.
         is_one_file = [source for source, _ in pairs] == [self._strip_protocol(path1)]
@@ -114,6 +115,15 @@ class Changes(Transfers):
                 return
             self._check_found(moves, self._send("rename", moves, {}))
         self._empty_directories.difference_update(self._strip_protocol([s for s, _ in pairs]))
+
+    def _check_not_into_itself(self, pairs: list[tuple[str, str]]) -> None:
+        """Refuse a move that could not be resumed, because a repeat would move the copies again."""
+        for pair in pairs:
+            source, target = self._strip_protocol(list(pair))
+            if target.startswith(source + "/") and self.isdir(source):
+                raise InvalidError(
+                    f"cannot move the directory {source!r} into itself; go through a temporary name"
+                )
 
     def _rename_file(self, source: str, target: str) -> bool:
         """Rename a file within a namespace, which needs no listing. Report whether it is one."""
