@@ -29,6 +29,7 @@ const (
 	AwaitServerCopyResponse_STATE_COPYING     AwaitServerCopyResponse_State = 2
 	AwaitServerCopyResponse_STATE_COPIED      AwaitServerCopyResponse_State = 3 // The copy no longer needs its source, although it may not be visible in the origin yet.
 	AwaitServerCopyResponse_STATE_FAILING     AwaitServerCopyResponse_State = 4
+	AwaitServerCopyResponse_STATE_MISSING     AwaitServerCopyResponse_State = 5 // The copy is not queued, and this leader has not uploaded it. It may have been discarded.
 )
 
 // Enum value maps for AwaitServerCopyResponse_State.
@@ -39,6 +40,7 @@ var (
 		2: "STATE_COPYING",
 		3: "STATE_COPIED",
 		4: "STATE_FAILING",
+		5: "STATE_MISSING",
 	}
 	AwaitServerCopyResponse_State_value = map[string]int32{
 		"STATE_UNSPECIFIED": 0,
@@ -46,6 +48,7 @@ var (
 		"STATE_COPYING":     2,
 		"STATE_COPIED":      3,
 		"STATE_FAILING":     4,
+		"STATE_MISSING":     5,
 	}
 )
 
@@ -172,42 +175,6 @@ func (x *AwaitServerCopyResponse) GetState() AwaitServerCopyResponse_State {
 	return AwaitServerCopyResponse_STATE_UNSPECIFIED
 }
 
-type AbandonServerCopyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *AbandonServerCopyResponse) Reset() {
-	*x = AbandonServerCopyResponse{}
-	mi := &file_kvd_v1_servercopy_proto_msgTypes[2]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *AbandonServerCopyResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*AbandonServerCopyResponse) ProtoMessage() {}
-
-func (x *AbandonServerCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_kvd_v1_servercopy_proto_msgTypes[2]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use AbandonServerCopyResponse.ProtoReflect.Descriptor instead.
-func (*AbandonServerCopyResponse) Descriptor() ([]byte, []int) {
-	return file_kvd_v1_servercopy_proto_rawDescGZIP(), []int{2}
-}
-
 var File_kvd_v1_servercopy_proto protoreflect.FileDescriptor
 
 const file_kvd_v1_servercopy_proto_rawDesc = "" +
@@ -215,20 +182,19 @@ const file_kvd_v1_servercopy_proto_rawDesc = "" +
 	"\x17kvd/v1/servercopy.proto\x12\x06kvd.v1\"P\n" +
 	"\x11ServerCopyRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\rR\vnamespaceId\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"\xc0\x01\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"\xd3\x01\n" +
 	"\x17AwaitServerCopyResponse\x12;\n" +
-	"\x05state\x18\x01 \x01(\x0e2%.kvd.v1.AwaitServerCopyResponse.StateR\x05state\"h\n" +
+	"\x05state\x18\x01 \x01(\x0e2%.kvd.v1.AwaitServerCopyResponse.StateR\x05state\"{\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fSTATE_QUEUED\x10\x01\x12\x11\n" +
 	"\rSTATE_COPYING\x10\x02\x12\x10\n" +
 	"\fSTATE_COPIED\x10\x03\x12\x11\n" +
-	"\rSTATE_FAILING\x10\x04\"\x1b\n" +
-	"\x19AbandonServerCopyResponse2\x9a\x01\n" +
+	"\rSTATE_FAILING\x10\x04\x12\x11\n" +
+	"\rSTATE_MISSING\x10\x052Q\n" +
 	"\n" +
 	"ServerCopy\x12C\n" +
-	"\x05Await\x12\x19.kvd.v1.ServerCopyRequest\x1a\x1f.kvd.v1.AwaitServerCopyResponse\x12G\n" +
-	"\aAbandon\x12\x19.kvd.v1.ServerCopyRequest\x1a!.kvd.v1.AbandonServerCopyResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
+	"\x05Await\x12\x19.kvd.v1.ServerCopyRequest\x1a\x1f.kvd.v1.AwaitServerCopyResponseB(Z&github.com/kvd-io/kvd/api/kvd/v1;kvdv1b\x06proto3"
 
 var (
 	file_kvd_v1_servercopy_proto_rawDescOnce sync.Once
@@ -243,21 +209,18 @@ func file_kvd_v1_servercopy_proto_rawDescGZIP() []byte {
 }
 
 var file_kvd_v1_servercopy_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_kvd_v1_servercopy_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
+var file_kvd_v1_servercopy_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
 var file_kvd_v1_servercopy_proto_goTypes = []any{
 	(AwaitServerCopyResponse_State)(0), // 0: kvd.v1.AwaitServerCopyResponse.State
 	(*ServerCopyRequest)(nil),          // 1: kvd.v1.ServerCopyRequest
 	(*AwaitServerCopyResponse)(nil),    // 2: kvd.v1.AwaitServerCopyResponse
-	(*AbandonServerCopyResponse)(nil),  // 3: kvd.v1.AbandonServerCopyResponse
 }
 var file_kvd_v1_servercopy_proto_depIdxs = []int32{
 	0, // 0: kvd.v1.AwaitServerCopyResponse.state:type_name -> kvd.v1.AwaitServerCopyResponse.State
 	1, // 1: kvd.v1.ServerCopy.Await:input_type -> kvd.v1.ServerCopyRequest
-	1, // 2: kvd.v1.ServerCopy.Abandon:input_type -> kvd.v1.ServerCopyRequest
-	2, // 3: kvd.v1.ServerCopy.Await:output_type -> kvd.v1.AwaitServerCopyResponse
-	3, // 4: kvd.v1.ServerCopy.Abandon:output_type -> kvd.v1.AbandonServerCopyResponse
-	3, // [3:5] is the sub-list for method output_type
-	1, // [1:3] is the sub-list for method input_type
+	2, // 2: kvd.v1.ServerCopy.Await:output_type -> kvd.v1.AwaitServerCopyResponse
+	2, // [2:3] is the sub-list for method output_type
+	1, // [1:2] is the sub-list for method input_type
 	1, // [1:1] is the sub-list for extension type_name
 	1, // [1:1] is the sub-list for extension extendee
 	0, // [0:1] is the sub-list for field type_name
@@ -274,7 +237,7 @@ func file_kvd_v1_servercopy_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_kvd_v1_servercopy_proto_rawDesc), len(file_kvd_v1_servercopy_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   3,
+			NumMessages:   2,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

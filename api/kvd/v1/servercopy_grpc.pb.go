@@ -19,8 +19,7 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	ServerCopy_Await_FullMethodName   = "/kvd.v1.ServerCopy/Await"
-	ServerCopy_Abandon_FullMethodName = "/kvd.v1.ServerCopy/Abandon"
+	ServerCopy_Await_FullMethodName = "/kvd.v1.ServerCopy/Await"
 )
 
 // ServerCopyClient is the client API for ServerCopy service.
@@ -32,8 +31,6 @@ const (
 type ServerCopyClient interface {
 	// Await returns the state of a copy. It delays the response by a fraction of a second unless that is final.
 	Await(ctx context.Context, in *ServerCopyRequest, opts ...grpc.CallOption) (*AwaitServerCopyResponse, error)
-	// Abandon says that nobody relies on a copy, so the leader may drop it if its source is gone.
-	Abandon(ctx context.Context, in *ServerCopyRequest, opts ...grpc.CallOption) (*AbandonServerCopyResponse, error)
 }
 
 type serverCopyClient struct {
@@ -54,16 +51,6 @@ func (c *serverCopyClient) Await(ctx context.Context, in *ServerCopyRequest, opt
 	return out, nil
 }
 
-func (c *serverCopyClient) Abandon(ctx context.Context, in *ServerCopyRequest, opts ...grpc.CallOption) (*AbandonServerCopyResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(AbandonServerCopyResponse)
-	err := c.cc.Invoke(ctx, ServerCopy_Abandon_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // ServerCopyServer is the server API for ServerCopy service.
 // All implementations must embed UnimplementedServerCopyServer
 // for forward compatibility.
@@ -73,8 +60,6 @@ func (c *serverCopyClient) Abandon(ctx context.Context, in *ServerCopyRequest, o
 type ServerCopyServer interface {
 	// Await returns the state of a copy. It delays the response by a fraction of a second unless that is final.
 	Await(context.Context, *ServerCopyRequest) (*AwaitServerCopyResponse, error)
-	// Abandon says that nobody relies on a copy, so the leader may drop it if its source is gone.
-	Abandon(context.Context, *ServerCopyRequest) (*AbandonServerCopyResponse, error)
 	mustEmbedUnimplementedServerCopyServer()
 }
 
@@ -87,9 +72,6 @@ type UnimplementedServerCopyServer struct{}
 
 func (UnimplementedServerCopyServer) Await(context.Context, *ServerCopyRequest) (*AwaitServerCopyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Await not implemented")
-}
-func (UnimplementedServerCopyServer) Abandon(context.Context, *ServerCopyRequest) (*AbandonServerCopyResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Abandon not implemented")
 }
 func (UnimplementedServerCopyServer) mustEmbedUnimplementedServerCopyServer() {}
 func (UnimplementedServerCopyServer) testEmbeddedByValue()                    {}
@@ -130,24 +112,6 @@ func _ServerCopy_Await_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
-func _ServerCopy_Abandon_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ServerCopyRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(ServerCopyServer).Abandon(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: ServerCopy_Abandon_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(ServerCopyServer).Abandon(ctx, req.(*ServerCopyRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // ServerCopy_ServiceDesc is the grpc.ServiceDesc for ServerCopy service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -158,10 +122,6 @@ var ServerCopy_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Await",
 			Handler:    _ServerCopy_Await_Handler,
-		},
-		{
-			MethodName: "Abandon",
-			Handler:    _ServerCopy_Abandon_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -134,10 +134,20 @@ func (t *transfer) compare(ctx context.Context, f *treeFile) (err error) {
 	if err == nil && same {
 		f.equal, err = t.sameAttributes(ctx, f)
 	}
+	if err == nil && f.equal && f.old.Dirty {
+		f.equal, err = t.isFinished(ctx, f.old)
+	}
 	if errors.Is(err, kvd.ErrNotFound) {
 		return nil // the write reports a source that is gone
 	}
 	return err
+}
+
+// isFinished reports whether a target that awaits upload is safe. An interrupted call can leave a copy that only
+// refers to its source, and another program may still replace that source.
+func (t *transfer) isFinished(ctx context.Context, target *kvd.Item) (bool, error) {
+	depends, err := t.to.objects.DependsOnSource(ctx, t.to.fullPrefix(target.Key))
+	return err == nil && !depends, err
 }
 
 // sameAttributes reports whether the target has the attributes that the write would give it.

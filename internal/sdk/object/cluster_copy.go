@@ -160,14 +160,12 @@ func (c *copyCall) copyInOrigin(ctx context.Context, p put, r *Reader) (Info, er
 	if err != nil {
 		return Info{}, err
 	}
-	req := &kvdv1.ServerCopyRequest{NamespaceId: c.ns.Info().ID, Version: stub.Version}
-	copied, err := c.ns.awaitCopy(ctx, req)
-	if copied {
-		return stub, nil
-	}
-	defer c.ns.abandonCopy(ctx, req)
+	state, err := c.ns.awaitCopy(ctx, stub.Version)
 	if err != nil {
 		return Info{}, unfinishedCopy(err)
+	}
+	if state == kvdv1.AwaitServerCopyResponse_STATE_COPIED {
+		return stub, nil
 	}
 	// The stub has met the caller's conditions, and its replacement must not undo a later write.
 	p.IfAbsent = false
@@ -175,13 +173,24 @@ func (c *copyCall) copyInOrigin(ctx context.Context, p put, r *Reader) (Info, er
 	p.InOrigin = false
 	p.Reservation = nil
 	to, err := c.writeBytes(ctx, p, r)
-	switch {
-	case errors.Is(err, kvd.ErrConflict):
-		return stub, nil
-	case err != nil:
+	if errors.Is(err, kvd.ErrConflict) {
+		to = stub
+		err = c.ns.checkNotDiscarded(ctx, stub.Version)
+	}
+	if err != nil {
 		return Info{}, unfinishedCopy(err)
 	}
 	return to, nil
+}
+
+// checkNotDiscarded is for a server-side copy whose key has another version by now. It succeeds if a later write
+// is the reason. A discard changes the version too, but the copy has then not happened.
+func (ns *Namespace) checkNotDiscarded(ctx context.Context, version uint64) error {
+	state, err := ns.copyState(ctx, version)
+	if state == kvdv1.AwaitServerCopyResponse_STATE_MISSING {
+		return errors.New("the copy may have been discarded")
+	}
+	return err
 }
 
 // unfinishedCopy returns the error of a call that has queued a server-side copy. It does not wrap the cause, which
@@ -191,46 +200,45 @@ func unfinishedCopy(cause error) error {
 	return conn.WithContextError(err, cause)
 }
 
-// awaitCopy waits for as long as the origin is working on a server-side copy, and reports whether it has the bytes.
-func (ns *Namespace) awaitCopy(ctx context.Context, req *kvdv1.ServerCopyRequest) (copied bool, err error) {
-	for progressed := time.Now(); time.Since(progressed) < maxCopyDelay; {
-		var resp *kvdv1.AwaitServerCopyResponse
-		err := ns.callCopier(ctx, func(ctx context.Context, copier kvdv1.ServerCopyClient) (err error) {
-			resp, err = copier.Await(ctx, req)
-			return err
-		})
+// DependsOnSource reports whether a key's value would be lost if another program replaced the source of a
+// server-side copy. That is so only if the call that queued the copy has not succeeded. If the origin is working
+// on the copy, DependsOnSource waits for the outcome.
+func (ns *Namespace) DependsOnSource(ctx context.Context, key []byte) (bool, error) {
+	o, err := ns.Lookup(ctx, key, read.Options{Consistency: read.Linearizable, OmitValue: true})
+	if err != nil || !o.InOrigin() || o.Manifest.OriginKey == "" {
+		return false, err
+	}
+	state, err := ns.awaitCopy(ctx, o.Version)
+	return state != kvdv1.AwaitServerCopyResponse_STATE_COPIED, err
+}
+
+// awaitCopy waits for as long as the origin is working on a server-side copy, and returns the last state.
+func (ns *Namespace) awaitCopy(ctx context.Context, version uint64) (kvdv1.AwaitServerCopyResponse_State, error) {
+	for progressed := time.Now(); ; {
+		state, err := ns.copyState(ctx, version)
 		switch {
-		case errors.Is(err, kvd.ErrIncompatible): // an older leader cannot tell, and would not drop a replaced stub
-			return true, nil
-		case err != nil:
-			return false, err
-		case resp.GetState() == kvdv1.AwaitServerCopyResponse_STATE_COPIED:
-			return true, nil
-		case resp.GetState() == kvdv1.AwaitServerCopyResponse_STATE_FAILING:
-			return false, nil
-		case resp.GetState() == kvdv1.AwaitServerCopyResponse_STATE_COPYING:
+		case state == kvdv1.AwaitServerCopyResponse_STATE_COPYING:
 			progressed = time.Now()
+		case state != kvdv1.AwaitServerCopyResponse_STATE_QUEUED, time.Since(progressed) >= maxCopyDelay:
+			return state, err
 		}
 	}
-	return false, nil
 }
 
-// abandonCopy lets the leader drop a server-side copy if its source is gone. If the leader does not hear of that,
-// it reports such a copy to the operator instead, so an error is ignored.
-func (ns *Namespace) abandonCopy(ctx context.Context, req *kvdv1.ServerCopyRequest) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
-	defer cancel()
-	_ = ns.callCopier(ctx, func(ctx context.Context, copier kvdv1.ServerCopyClient) error {
-		_, err := copier.Abandon(ctx, req)
-		return err
-	})
-}
-
-func (ns *Namespace) callCopier(ctx context.Context, rpc func(context.Context, kvdv1.ServerCopyClient) error) error {
+// copyState asks the leader about the server-side copy with the given version.
+func (ns *Namespace) copyState(ctx context.Context, version uint64) (kvdv1.AwaitServerCopyResponse_State, error) {
+	req := &kvdv1.ServerCopyRequest{NamespaceId: ns.Info().ID, Version: version}
 	_, shard := ns.Info().HashKey(layout.WatermarkKey(ns.Info().ID))
-	return ns.layers.Cluster.CallLeader(ctx, "wait for the copy", shard, func(ctx context.Context, r *conn.Remote) error {
-		return rpc(ctx, r.ServerCopy)
-	})
+	var resp *kvdv1.AwaitServerCopyResponse
+	await := func(ctx context.Context, r *conn.Remote) (err error) {
+		resp, err = r.ServerCopy.Await(ctx, req)
+		return err
+	}
+	err := ns.layers.Cluster.CallLeader(ctx, "wait for the copy", shard, await)
+	if errors.Is(err, kvd.ErrIncompatible) { // an older leader cannot tell, and would not drop a replaced stub
+		return kvdv1.AwaitServerCopyResponse_STATE_COPIED, nil
+	}
+	return resp.GetState(), err
 }
 
 // writeWithoutBytes sends a put that takes its value from the source's record or object.

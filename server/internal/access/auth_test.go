@@ -110,8 +110,7 @@ var allowedCallers = map[string][]string{
 	kvdv1.Revisions_GetCatalog_FullMethodName:       readers,
 	kvdv1.Revisions_ExchangeCatalogs_FullMethodName: {whoNode},
 
-	kvdv1.ServerCopy_Await_FullMethodName:   writers,
-	kvdv1.ServerCopy_Abandon_FullMethodName: writers,
+	kvdv1.ServerCopy_Await_FullMethodName: writers,
 
 	kvdv1.WriteBack_GetBacklog_FullMethodName:       append([]string{whoWrites}, readers...),
 	kvdv1.WriteBack_Confirm_FullMethodName:          readers,
@@ -387,7 +386,7 @@ func callMethod(
 		kvdv1.Cache_Maintain_FullMethodName, kvdv1.Revisions_RunJob_FullMethodName, kvdv1.Revisions_CancelJob_FullMethodName,
 		kvdv1.Revisions_Tag_FullMethodName, kvdv1.Revisions_DeleteTag_FullMethodName, kvdv1.Revisions_Lease_FullMethodName,
 		kvdv1.Peer_ReadRecord_FullMethodName, kvdv1.WriteBack_GetBacklog_FullMethodName,
-		kvdv1.ServerCopy_Await_FullMethodName, kvdv1.ServerCopy_Abandon_FullMethodName,
+		kvdv1.ServerCopy_Await_FullMethodName,
 		kvdv1.WriteBack_Confirm_FullMethodName, kvdv1.WriteBack_GetWriteIDs_FullMethodName,
 		kvdv1.WriteBack_Resolve_FullMethodName, kvdv1.WriteBack_Evict_FullMethodName, kvdv1.WriteBack_Probe_FullMethodName,
 		kvdv1.WriteBack_SendPart_FullMethodName, kvdv1.WriteBack_AcknowledgeLoss_FullMethodName,

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -14,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/server"
@@ -84,25 +82,6 @@ func TestServerSideCopyDoesNotWaitForEarlierUploads(t *testing.T) {
 		assert.True(w, bytes.Equal(value, got.Data))
 		w.flush()
 		assert.Equal(w, "theirs", string(w.bucket.Contents("a")))
-	})
-}
-
-func TestSourceReplacedDuringARenameBlocksNothing(t *testing.T) {
-	withWaves(t, func(w *waveFixture) {
-		w.bucket.Put("a", servertest.RandomValue(largeFile))
-		var replace sync.Once
-		w.route.Store(new(func(r s3test.Request) {
-			if r.Op == s3test.OpCreateUpload {
-				replace.Do(func() { w.bucket.Put("a", []byte("theirs")) })
-			}
-		}))
-		_, err := w.job.Rename(w.ctx, []byte("a"), []byte("b"))
-		require.ErrorIs(w, err, kvd.ErrOutcomeUnknown)
-		w.put("later")
-		w.flush()
-		assert.Equal(w, "theirs", string(w.bucket.Contents("a")))
-		assert.Empty(w, w.bucket.Keys("b"))
-		assert.Empty(w, w.bucket.Uploads())
 	})
 }
 

@@ -135,7 +135,6 @@ var rules = map[string]rule{
 	kvdv1.WriteBack_Confirm_FullMethodName:          {audience: clients},
 	kvdv1.WriteBack_GetWriteIDs_FullMethodName:      {audience: clients},
 	kvdv1.ServerCopy_Await_FullMethodName:           {audience: clients},
-	kvdv1.ServerCopy_Abandon_FullMethodName:         {audience: clients},
 	kvdv1.WriteBack_Evict_FullMethodName:            {audience: peers},
 	kvdv1.WriteBack_AnnounceShutdown_FullMethodName: {audience: peers},
 	kvdv1.WriteBack_Probe_FullMethodName:            {audience: peers},

@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -21,14 +22,15 @@ import (
 //  2. The task records the parts in the Raft log, so that any leader can complete the upload without
 //     the source. The client waits for this step (CopyService.Await).
 //  3. If the copy fails or cannot begin, the client writes the bytes to the key instead, with the ETag of
-//     the stub. It then abandons the stub (CopyService.Abandon), even if that write has failed.
-//
-// A stub that has lost its source normally blocks the queue until an operator discards it. One that has
-// been replaced or abandoned in step 3 was never acknowledged, so no completion marker can depend on it,
-// and its task drops it.
+//     the stub.
 //
 // For example, a job renames a to b while the origin refuses writes, and so sends the bytes of a. Another
 // program then replaces a. When the origin recovers, the stub is dropped and the bytes are uploaded.
+//
+// A stub is visible even if its call has failed or was interrupted, so a completion marker may depend on any
+// stub. One that has lost its source therefore blocks the queue until an operator discards it, unless a later
+// change of its key makes it needless (task.isDispensable). For the same reason, a transfer that finds a stub
+// among its targets waits for step 2 before it keeps that target.
 
 // A CopyService implements kvdv1.ServerCopyServer.
 type CopyService struct {
@@ -38,38 +40,25 @@ type CopyService struct {
 
 // Await implements kvdv1.ServerCopyServer.
 func (s CopyService) Await(ctx context.Context, req *kvdv1.ServerCopyRequest) (*kvdv1.AwaitServerCopyResponse, error) {
+	ns, err := s.authorizeCache(ctx, meta.RightWrite, req.GetNamespaceId())
+	if err != nil {
+		return nil, err
+	}
+	if err := auth.FromContext(ctx).RequireWriteBack(ns); err != nil {
+		return nil, err
+	}
+	// After the barrier, this node's replica has the request's put.
+	if _, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns)); err != nil {
+		return nil, err
+	}
 	resp := &kvdv1.AwaitServerCopyResponse{}
-	return resp, s.asCurrentLeader(ctx, req, func(ctx context.Context, l *leader) (err error) {
+	return resp, s.asLeader(ctx, ns, func(ctx context.Context, l *leader) (err error) {
 		resp.State, err = l.uploader.awaitCopy(ctx, req.GetVersion())
 		if l.replica.Retired() { // its queue may wrongly look empty
 			return rpcerr.NoReplica(l.replica.Number)
 		}
 		return err
 	})
-}
-
-// Abandon implements kvdv1.ServerCopyServer.
-func (s CopyService) Abandon(
-	ctx context.Context, req *kvdv1.ServerCopyRequest,
-) (*kvdv1.AbandonServerCopyResponse, error) {
-	return &kvdv1.AbandonServerCopyResponse{}, s.asCurrentLeader(ctx, req, func(_ context.Context, l *leader) error {
-		l.uploader.abandoned.Put(req.GetVersion(), true)
-		return nil
-	})
-}
-
-// asCurrentLeader authorizes a request, and calls f once this node's replica has the request's put.
-func (s CopyService) asCurrentLeader(
-	ctx context.Context, req *kvdv1.ServerCopyRequest, f func(context.Context, *leader) error,
-) error {
-	ns, err := s.authorizeCache(ctx, meta.RightWrite, req.GetNamespaceId())
-	if err != nil {
-		return err
-	}
-	if _, err := s.cfg.Shards.Barrier(ctx, s.shardOf(ns)); err != nil {
-		return err
-	}
-	return s.asLeader(ctx, ns, f)
 }
 
 // awaitCopy waits for up to maxWait until the server-side copy with a log index no longer needs its source.
@@ -82,8 +71,12 @@ func (u *uploader) awaitCopy(ctx context.Context, index uint64) (kvdv1.AwaitServ
 		if err != nil {
 			return 0, rpcerr.FromEngine(err)
 		}
-		if c == nil || len(c.PartTags) > 0 {
+		// A discard removes a change from the queue just as an upload does, so its absence proves nothing.
+		if _, uploaded := u.uploadedIDs.Get(index); uploaded || len(c.GetPartTags()) > 0 {
 			return kvdv1.AwaitServerCopyResponse_STATE_COPIED, nil
+		}
+		if c == nil {
+			return kvdv1.AwaitServerCopyResponse_STATE_MISSING, nil
 		}
 		t := u.dispatcher.taskOf(c)
 		switch {
@@ -99,24 +92,23 @@ func (u *uploader) awaitCopy(ctx context.Context, index uint64) (kvdv1.AwaitServ
 	}
 }
 
-// isDispensable reports whether err means that the task's stub has lost its source, and its client has
-// replaced or abandoned that stub.
+// isDispensable reports whether err means that the task's stub has lost its source, and the origin can do without
+// that stub. It can if the key's next change follows directly, or if a client has sent the stub's bytes.
 func (t *task) isDispensable(err error) bool {
 	if !errors.Is(err, errSourceLost) {
 		return false
 	}
-	if _, ok := t.abandoned.Get(t.index); ok {
-		return true
-	}
-	// Only the leader that was told knows of an abandonment, but the replacement is in the queue. After a
-	// failure to read that, the next attempt decides.
+	// After a failure to read the queue, the next attempt decides.
 	c, _ := t.queue.Change(t.index)
 	next, _ := t.queue.Change(c.GetNext())
-	if next == nil || len(next.Stub) > 0 {
-		return false
+	if next != nil && t.queue.FollowsDirectly(c, next) {
+		return true
 	}
-	replacement, _ := layout.DecodeAttributes(next.Attributes) // validated before they were stored
-	return replacement.ETag == t.attributes().ETag
+	for len(next.GetStub()) > 0 { // a call that is repeated queues another stub before it sends the bytes
+		next, _ = t.queue.Change(next.Next)
+	}
+	replacement, _ := layout.DecodeAttributes(next.GetAttributes()) // validated before they were stored
+	return next != nil && replacement.ETag == t.attributes().ETag
 }
 
 // drop removes the task's change from the upload queue without uploading it.

@@ -66,7 +66,6 @@ type task struct {
 	spans            *spanRecorder
 	uploadTimes      *gencache.Cache[uint64, time.Time]
 	uploadedIDs      *gencache.Cache[uint64, string]
-	abandoned        *gencache.Cache[uint64, bool]
 	serverSideCopies *semaphore.Weighted
 	sharedParts      chan struct{}
 	conditionWarning *rate.Sometimes

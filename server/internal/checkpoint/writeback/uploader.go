@@ -163,8 +163,6 @@ type uploader struct {
 	uploadTimes *gencache.Cache[uint64, time.Time]
 	// uploadedIDs maps the same versions to the write IDs of their objects.
 	uploadedIDs *gencache.Cache[uint64, string]
-	// abandoned has the log indexes of the stubs on which no client relies (awaitcopy.go).
-	abandoned *gencache.Cache[uint64, bool]
 }
 
 // A pause is a request to stop the tasks of some changes, call work, and start them again.
@@ -186,7 +184,6 @@ func newUploader(cfg uploaderConfig) *uploader {
 		pauses:           make(chan pause),
 		uploadTimes:      gencache.New[uint64, time.Time](recentUploads, nil),
 		uploadedIDs:      gencache.New[uint64, string](recentUploads, nil),
-		abandoned:        gencache.New[uint64, bool](recentUploads, nil),
 	}
 	u.dispatcher = newDispatcher(u.queue, u.newTask)
 	return u
@@ -276,7 +273,6 @@ func (u *uploader) newTask(c *kvdv1.Change, turn *turn) *task {
 		spans:            u.spans,
 		uploadTimes:      u.uploadTimes,
 		uploadedIDs:      u.uploadedIDs,
-		abandoned:        u.abandoned,
 		conditionWarning: &u.conditionWarning,
 		turn:             turn,
 		queue:            u.queue,

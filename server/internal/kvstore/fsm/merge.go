@@ -148,6 +148,15 @@ func (s *Shard) canMerge(namespace uint32, c, next *kvdv1.Change) bool {
 	return !separated || chaos.Broken(chaos.MergedAcross)
 }
 
+// FollowsDirectly reports whether next, the following change of c's key, is the next ordered change of c's
+// directory. The origin may then skip the state that c gives the key, as it does after a merge.
+func (q Queue) FollowsDirectly(c, next *kvdv1.Change) bool {
+	if next.Log || !bytes.Equal(c.Directory, next.Directory) {
+		return false
+	}
+	return !q.hasOrderedBetween(string(c.Directory), c.Index, next.Index)
+}
+
 // merge makes c upload the value of next, the following change of the same key, and saves c. If
 // next is already stored in the upload queue, the caller must delete it.
 func (s *Shard) merge(b *engine.Batch, namespace uint32, c, next *kvdv1.Change) error {
