@@ -61,12 +61,13 @@ type Attributes struct {
 	Metadata    map[string]string
 	// Headers holds what S3 calls system-defined metadata. Its keys are in HeaderNames.
 	Headers map[string]string
-	// ETag, if set, replaces the entity tag that would be derived from the value. Only nodes set it,
-	// for a value that they store in a different form than the original.
+	// ETag, if set, replaces the entity tag that would be derived from the value. It is set for a
+	// copy, and for a value that the nodes store in a different form than the original.
 	ETag string
 	// GatewayETag is the entity tag that kvd-s3 gave the contents when they were written through it,
 	// such as their MD5 hash. Only a write with the same contents may inherit it. Origins do not store it.
-	// In a stored value it can end with the time of the commit; see [SplitGatewayETag].
+	// In a stored value it can end with the time of the commit; see [SplitGatewayETag]. A copy
+	// that has no such tag may use the field for its [InheritedETag].
 	GatewayETag string
 }
 

@@ -2,6 +2,7 @@ package object
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -118,6 +119,7 @@ func (c *copyCall) write(
 	source, _ := layout.DecodeAttributes([]byte(r.object.Attributes)) // validated before they were stored
 	if c.ns.WritesBack() && p.sourceKey != nil && (r.object.InOrigin() || source.ETag != "") {
 		p.Attributes.ETag = r.info.ETag
+		p.Attributes = p.Attributes.WithInheritedETag(r.info.ETag)
 	}
 	w, err := c.ns.create(ctx, p)
 	if err != nil {
@@ -127,9 +129,8 @@ func (c *copyCall) write(
 	if err := w.Close(); err != nil {
 		return Info{}, err
 	}
-	if etag := w.put.Attributes.ETag; etag != "" {
-		w.info.ETag = etag
-	}
+	stored := w.put.Attributes
+	w.info.ETag = cmp.Or(layout.InheritedETag(stored.GatewayETag), stored.ETag, w.info.ETag)
 	return w.info, nil
 }
 
@@ -156,6 +157,9 @@ func (c *copyCall) originCanCopy(r *Reader, from Info) bool {
 
 // copyInOrigin queues a server-side copy, and returns once that no longer depends on the source.
 func (c *copyCall) copyInOrigin(ctx context.Context, p put, r *Reader) (Info, error) {
+	// The leader gives the stub the Attributes.ETag of its source, which an eviction may have overwritten.
+	source, _ := layout.DecodeAttributes([]byte(r.object.Attributes)) // validated before they were stored
+	p.Attributes = p.Attributes.WithInheritedETag(layout.InheritedETag(source.GatewayETag))
 	stub, err := c.writeWithoutBytes(ctx, p, r)
 	if err != nil {
 		return Info{}, err

@@ -17,7 +17,7 @@ type Info = kvd.Info
 
 func setAttributes(info *Info, encoded string) {
 	attributes, _ := layout.DecodeAttributes([]byte(encoded)) // validated before they were stored
-	info.ETag = cmp.Or(attributes.ETag, info.ETag)
+	info.ETag = cmp.Or(layout.InheritedETag(attributes.GatewayETag), attributes.ETag, info.ETag)
 	etag, committed := layout.SplitGatewayETag(attributes.GatewayETag)
 	info.GatewayETag = etag
 	info.CommitTime = Time(committed)

@@ -190,7 +190,7 @@ func listedItem(it *kvdv1.ListResponse_Item) Item {
 		Size:     int64(it.GetSize()),
 		Expiry:   it.GetExpiresUnixMs(),
 		ModTime:  it.GetModifiedUnixMs(),
-		ETag:     it.GetEtag(),
+		ETag:     cmp.Or(layout.InheritedETag(it.GetGatewayEtag()), it.GetEtag()),
 		Dirty:    it.GetDirty(),
 
 		GatewayETag:   gatewayETag,

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/server/servertest"
@@ -199,4 +200,38 @@ func TestCopiesInTheOriginMatchAModel(t *testing.T) {
 			w.RequireValue(key, value)
 		}
 	})
+}
+
+func TestCopyKeepsItsETagAfterEviction(t *testing.T) {
+	// The bucket cannot copy while uploads are held, so the cluster gets the bytes of a large file too.
+	for _, size := range []int{10, largeFile} {
+		servertest.WithWritable(t, 1, 0, func(t *testing.T, w *servertest.WritableFixture) {
+			w.WriteFile("a", size)
+			etag := w.Stat("a").ETag
+			requireETag := func(key string) {
+				t.Helper()
+				info := w.Stat(key)
+				require.Equal(t, etag, info.ETag)
+				require.Empty(t, info.GatewayETag)
+				for item, err := range w.Runs.List(w.Ctx, []byte(key), core.KeysOnly()) {
+					require.NoError(t, err)
+					require.Equal(t, etag, item.ETag)
+					require.Empty(t, item.GatewayETag)
+				}
+			}
+			release := w.HoldUploads()
+			renameKey(w, "a", "b")
+			release()
+			_, err := w.Admin.Evict(w.Ctx, "runs", admin.EvictOptions{})
+			require.NoError(t, err)
+			record, _ := w.Record("b")
+			require.True(t, record.Cached())
+			requireETag("b")
+
+			renameKey(w, "b", "c")
+			requireETag("c")
+			w.Store("c", []byte("other contents"))
+			require.NotEqual(t, etag, w.Stat("c").ETag)
+		})
+	}
 }
