@@ -110,7 +110,7 @@ func (fs *FS) makeCurrent(f *file, r *core.Reader, opened seqNum) bool {
 }
 
 func (fs *FS) fillOpen(out *fuse.OpenOut, h *handle) {
-	out.Fh = fs.handles.add(h)
+	out.Fh = fs.handles.addWithFlags(h, h.idFlags())
 	if h.readable && !fs.cfg.ReadOnly {
 		fs.inodes.addReaders(h.file.node, 1)
 	}
@@ -203,7 +203,7 @@ func (fs *FS) Read(_ <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadRes
 	// The read itself may have switched the inode to another version, so look at the inode afterwards.
 	// A read into the page cache counts as stale, because a stale handle could get the page.
 	current := fs.inodes.copyOf(n)
-	if err == nil && current.hasStaleHandles() && (in.Fh < current.firstHandle || !directIO) {
+	if err == nil && current.hasStaleHandles() && (in.Fh&^readOnlyHandle < current.firstHandle || !directIO) {
 		result.Done()
 		err = errReplaced
 	}

@@ -96,6 +96,18 @@ type handle struct {
 	orphaned atomic.Bool // that happened after the opener's last close, or the opener is unknown
 }
 
+// readOnlyHandle is set in the ID of a handle that cannot change its file. After a restart of the mount, nothing
+// else tells a reader's close from a writer's.
+const readOnlyHandle = 1 << 63
+
+// idFlags returns the bits to set in the handle's ID.
+func (h *handle) idFlags() uint64 {
+	if h.writable {
+		return 0
+	}
+	return readOnlyHandle
+}
+
 // wantsWrite reports whether an open with the given flags can change the file.
 func wantsWrite(flags uint32) bool {
 	return flags&syscall.O_ACCMODE != syscall.O_RDONLY || flags&(syscall.O_TRUNC|syscall.O_CREAT) != 0
@@ -300,15 +312,19 @@ type registry[T any] struct {
 	last   uint64
 }
 
-func (r *registry[T]) add(v *T) uint64 {
+func (r *registry[T]) add(v *T) uint64 { return r.addWithFlags(v, 0) }
+
+// addWithFlags is like add, but also sets the given high bits in the ID.
+func (r *registry[T]) addWithFlags(v *T, flags uint64) uint64 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.values == nil {
 		r.values = map[uint64]*T{}
 	}
 	r.last++
-	r.values[r.last] = v
-	return r.last
+	id := r.last | flags
+	r.values[id] = v
+	return id
 }
 
 // next returns the ID that add will assign next.

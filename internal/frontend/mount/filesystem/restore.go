@@ -40,7 +40,8 @@ import (
 //   - Any other write or truncation fails with ESTALE, and makes the close fail too. The new
 //     process does not know the handle's opener, so it could not tell which close should commit the
 //     file, or whether the opener has been killed.
-//   - A close or an fsync succeeds unless the file has lost changes.
+//   - An fsync succeeds unless the file has lost changes, and so does a close. The close of a
+//     read-only handle does not depend on them.
 //
 // Other hosts may append to a log while the mount restarts, and the cluster then no longer has the
 // inode's version to compare the new one with. A planned restart therefore saves a hash of each
@@ -56,8 +57,8 @@ import (
 //
 //   - A restored inode never shows bytes of an unrelated version, because the kernel may still have
 //     pages of the old one. A larger size alone would not prove that a file was only appended to.
-//   - If changes to a file were lost, closing it fails. The program would otherwise believe that
-//     the file was saved.
+//   - If changes to a file were lost, a writer's close fails. The program would otherwise believe
+//     that the file was saved.
 //
 // Saving handles and write buffers would let writers survive a crash, but every write would have to
 // go to shared memory as well, and a stream to the cluster ends with its client. A planned restart
@@ -168,7 +169,11 @@ func (fs restoredHandles) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, ou
 func (fs restoredHandles) Flush(cancel <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 	if !fs.cfg.ReadOnly && fs.handles.get(in.Fh) == nil {
 		n := fs.inodes.get(in.NodeId)
-		return cmp.Or(fs.status("unlock", n, fs.unlockAtClose(n, in)), fs.checkCommitted("close", n))
+		unlocked := fs.status("unlock", n, fs.unlockAtClose(n, in))
+		if in.Fh&readOnlyHandle != 0 {
+			return unlocked
+		}
+		return cmp.Or(unlocked, fs.checkCommitted("close", n))
 	}
 	return fs.FS.Flush(cancel, in)
 }

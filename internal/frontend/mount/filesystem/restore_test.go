@@ -88,6 +88,19 @@ func TestWritersAfterACrash(t *testing.T) {
 	})
 }
 
+func TestReaderClosesAFileWhoseChangesWereLost(t *testing.T) {
+	withFakeClock(t, func(t *testing.T) {
+		s := replicated(t)
+		s.put(contents{"f": "old"})
+		m := s.mount()
+		reader := m.mustOpen("f", reading)
+		writer := m.startWriting("f", appending, "new")
+		m.crash()
+		require.NoError(t, reader.close())
+		require.ErrorIs(t, writer.close(), syscall.ESTALE)
+	})
+}
+
 func TestPlannedRestartLosesNoLine(t *testing.T) {
 	forEachWritable(t, func(t *testing.T, s *source) {
 		m := s.mount()
