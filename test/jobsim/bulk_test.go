@@ -15,12 +15,16 @@ import (
 // A job with bulk calls renames and deletes whole checkpoints as fsspec does, and so leaves the order of their
 // files to kvd. If it renames, it first completes each checkpoint under temporary names, with a marker of its own.
 
-// errListing marks the failure of a listing. Unlike the other steps of a save, a listing needs the bucket.
-var errListing = errors.New("list in the order of writes")
+// These errors mark the failures of the only steps of a save that need the bucket.
+var (
+	errListing        = errors.New("list in the order of writes")
+	errUploadedSource = errors.New("look up a source that has been uploaded")
+)
 
-// bucketExplains reports whether a save has failed in a listing, and the bucket has had a fault since the save began.
+// bucketExplains reports whether a save has failed in such a step, and the bucket has had a fault since it began.
 func (s *simulation) bucketExplains(err error, began time.Time) bool {
-	return errors.Is(err, errListing) && s.events.anySince(began, func(o *occurrence) bool {
+	needsBucket := errors.Is(err, errListing) || errors.Is(err, errUploadedSource)
+	return needsBucket && s.events.anySince(began, func(o *occurrence) bool {
 		_, isFault := o.action.(bucketFault)
 		return isFault
 	})

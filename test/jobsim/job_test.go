@@ -351,6 +351,10 @@ func (a *attempt) renameShards(ctx context.Context) error {
 		w := a.sim.ledger.beginRename(temp, final)
 		_, err := a.ranks[0].Rename(ctx, []byte(temp), []byte(final))
 		a.sim.ledger.end(w, err == nil)
+		isBucketFault := errors.Is(err, kvd.ErrOriginDenied) || errors.Is(err, kvd.ErrOriginUnavailable)
+		if isBucketFault && a.sim.ledger.isInBucket(temp) { // another program may have replaced it there
+			return fmt.Errorf("%w: %w", errUploadedSource, err)
+		}
 		if err != nil {
 			return err
 		}

@@ -194,6 +194,12 @@ func (l *ledger) end(w *write, succeeded bool) {
 	}
 }
 
+func (l *ledger) isInBucket(key string) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.bucket[key] != nil
+}
+
 func (l *ledger) bucketChanged(job jobSpec, key string, data []byte, exists bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
