@@ -38,7 +38,9 @@ func TestCopySharesChunks(t *testing.T) {
 		require.Equal(t, 1, references)
 		last, err := c.Client.Stat(ctx, []byte("8"))
 		require.NoError(t, err)
+		require.True(t, last.CommitTime.After(first.ModTime), "a rename is a new commit")
 		last.Version = first.Version
+		last.CommitTime = first.CommitTime
 		require.Equal(t, first, last, "a rename keeps all attributes")
 
 		info, err := c.Client.Copy(ctx, []byte("8"), []byte("copy"), core.ContentType("c/d"))

@@ -20,8 +20,9 @@ import (
 	"github.com/kvd-io/kvd/test/framework/s3test"
 )
 
-// slowCopy is how long the bucket of delayCopies takes to begin a copy.
-const slowCopy = 10 * time.Second
+// slowCopy is how long the bucket of delayCopies takes to begin a copy. A discard has to wait for that, so it is
+// less than a call's timeout.
+const slowCopy = 3 * time.Second
 
 func (w *waveFixture) delayCopies() {
 	w.route.Store(new(func(r s3test.Request) {
