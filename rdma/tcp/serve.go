@@ -23,7 +23,10 @@ const (
 	minSegment = 16 << 10
 	// Segments of minDirect to maxDirect bytes are written to the socket straight from exposed
 	// memory, without a copy.
-	minDirect, maxDirect = 48 << 10, 256 << 10
+	minDirect, maxDirect = 48 << 10, 1 << 20
+	// directStep is the size of such a segment if the socket has no room for a larger one. It limits
+	// what must be copied because the socket has not accepted it.
+	directStep = 256 << 10
 )
 
 // session executes one connection's requests on one goroutine, with bounded buffers. A client that
@@ -201,14 +204,14 @@ func (s *session) serveReads() bool {
 		for {
 			left := length - s.done
 			space := uint64(max(0, outputSize-len(s.out)))
-			if (left > space && space < minSegment) || s.sent >= maxDirect {
+			if (left > space && space < minSegment) || s.sent >= directStep {
 				return false
 			}
 			n := min(left, space)
 			// Zero-copy sends are limited to amd64. With weaker memory ordering, a later READ could
 			// load its data before the kernel has loaded the data of this READ.
 			if runtime.GOARCH == "amd64" && s.vec != nil && left >= minDirect && !needsChecksum(id) {
-				n = min(left, maxDirect)
+				n = s.directLength(left)
 				s.sendSegment(src[s.done:s.done+n], n == left, s.fileAt(id, offset+s.done))
 			} else {
 				s.segment(src[s.done:s.done+n], n == left, needsChecksum(id))
@@ -223,6 +226,16 @@ func (s *session) serveReads() bool {
 		s.reads++
 	}
 	return true
+}
+
+// directLength returns the length of the next segment of a READ that has left bytes to go. Large segments
+// take less CPU time on both sides.
+func (s *session) directLength(left uint64) uint64 {
+	if left <= directStep {
+		return left
+	}
+	room := (s.vec.room() - len(s.out)) / directStep * directStep
+	return min(left, uint64(max(room, directStep)), maxDirect)
 }
 
 // A fileOffset is a position in an open file. If fd is negative, there is no file.

@@ -77,6 +77,17 @@ func (v *vectorIO) trySendFile(a []byte, file fileOffset, n int) (sent int) {
 	return sent
 }
 
+// room returns about how many bytes the socket would accept without waiting, or zero if that is unknown.
+func (v *vectorIO) room() int {
+	var info [unix.SK_MEMINFO_VARS]uint32
+	size := uint32(unsafe.Sizeof(info))
+	_ = v.raw.Control(func(sock uintptr) {
+		_, _, _ = unix.RawSyscall6(unix.SYS_GETSOCKOPT, sock, unix.SOL_SOCKET, unix.SO_MEMINFO,
+			uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
+	})
+	return max(int(info[unix.SK_MEMINFO_SNDBUF])-int(info[unix.SK_MEMINFO_WMEM_QUEUED]), 0)
+}
+
 // transferred returns the number of bytes that a system call has moved.
 func transferred(n, _ uintptr, errno unix.Errno) int {
 	if errno != 0 {

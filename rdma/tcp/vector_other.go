@@ -17,6 +17,8 @@ func newVectorIO(net.Conn) *vectorIO { return nil }
 
 func (*vectorIO) read(_, _ []byte) (int, error) { return 0, errors.ErrUnsupported }
 
+func (*vectorIO) room() int { return 0 }
+
 func (*vectorIO) tryWrite(_, _ []byte) int { return 0 }
 
 func (*vectorIO) trySendFile([]byte, fileOffset, int) int { return 0 }
