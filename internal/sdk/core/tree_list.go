@@ -23,7 +23,7 @@ func (c *Client) listPrefix(ctx context.Context, prefix string, skipped *kvd.Ski
 	q.Skipped = skipped
 	isOwnMarker := func(it object.Item) bool { return len(it.Key) == len(c.prefix) }
 	return func(yield func([]object.Item, error) bool) {
-		for page, err := range c.objects.List(ctx, q) {
+		for page, err := range c.objects.CacheListings(0).List(ctx, q) {
 			if !yield(slices.DeleteFunc(page, isOwnMarker), err) {
 				return
 			}
@@ -46,7 +46,7 @@ func (c *Client) listKeys(ctx context.Context, keys []string) object.Pages {
 			if bytes.Compare(q.StartAfter, listed) < 0 { // the bound of an origin is not exact
 				q.StartAfter = listed
 			}
-			for page, err := range c.objects.List(ctx, q) {
+			for page, err := range c.objects.CacheListings(0).List(ctx, q) {
 				var found []object.Item
 				for _, it := range page {
 					q.StartAfter = it.Key

@@ -173,3 +173,21 @@ func TestAwaitingACopyNeedsTheRightToWriteBack(t *testing.T) {
 		require.Equal(t, kvdv1.ErrorDetail_REASON_DENIED, rpcerr.ReasonOf(err), "%v", err)
 	})
 }
+
+// A mount's client caches listings, but the steps of a rename trust the rename's own listing.
+func TestRenameOfADirectoryDisregardsCachedListings(t *testing.T) {
+	withWaves(t, func(w *waveFixture) {
+		w.put("step/file")
+		w.flush()
+		mount := w.job.CacheListings(time.Minute)
+		for _, err := range mount.List(w.ctx, []byte("step/")) {
+			require.NoError(w, err)
+		}
+		w.bucket.Put("step/file", []byte("theirs"))
+		_, err := mount.RenameTree(w.ctx, mount, core.Tree{Source: "step/", Target: "best/"}, core.TreeOptions{})
+		require.NoError(w, err)
+		w.flush()
+		assert.Equal(w, "theirs", string(w.bucket.Contents("best/file")))
+		assert.Empty(w, w.bucket.Keys("step/"))
+	})
+}
