@@ -161,7 +161,7 @@ func (s *settings) copyKey(
 	if len(s.targets) > 0 && !s.isLocal() {
 		lookup.Go(func() { _, _ = sdk.Stat(ctx, src) }) // during the check; the copy reports any error
 	}
-	err := s.checkNotDirectory(ctx, sdk, string(dst))
+	err := s.checkNotDirectory(ctx, sdk, string(dst), len(s.targets) > 0 || s.isLocal())
 	lookup.Wait()
 	if err != nil {
 		return kvd.Info{}, err
@@ -200,12 +200,12 @@ func (s *settings) copyKey(
 const directoryCheckTimeout = 3 * time.Second
 
 // checkNotDirectory refuses to create a key under a URL that has the name of a directory. Its author most likely
-// means to put a file into that directory, and the next such command would replace the first file.
-func (s *settings) checkNotDirectory(ctx context.Context, c *core.Client, key string) error {
+// means to put a file into that directory, and the next such command would replace the first file. Unless
+// the command needs the bucket anyway, it goes on without the check if the bucket does not answer.
+func (s *settings) checkNotDirectory(ctx context.Context, c *core.Client, key string, needsBucket bool) error {
 	if !core.IsURL(s.namespace) || strings.HasSuffix(key, "/") {
 		return nil
 	}
-	needsBucket := len(s.targets) > 0 || s.isLocal()
 	if !needsBucket {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, directoryCheckTimeout)

@@ -68,7 +68,7 @@ terminal only if VALUE is -.` + uploadHelp,
 			}
 			defer func() { _ = in.Close() }()
 			return s.withStreamingClient(cmd.Context(), func(ctx context.Context, c *core.Client) error {
-				if err := s.checkNotDirectory(ctx, c, args[0]); err != nil {
+				if err := s.checkNotDirectory(ctx, c, args[0], s.isLocal()); err != nil {
 					return fmt.Errorf("put %q: %w", args[0], err)
 				}
 				var w *core.Writer
