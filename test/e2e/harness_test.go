@@ -473,7 +473,7 @@ func kvctlArgs(args []string) []string {
 }
 
 // progressLine matches what a command reports while it waits, which depends on timing.
-var progressLine = regexp.MustCompile(`(?m)^flush: .*\n`)
+var progressLine = regexp.MustCompile(`(?m)^(flush|upload): .*\n`)
 
 // failed asserts that kvctl exited with the given code, wrote nothing to stdout, and, besides its
 // progress, wrote a single line to stderr that contains all the given words.
