@@ -113,20 +113,33 @@ func (h *localHost) requireNoTag(kvctl string, tag taggedFiles) {
 	require.Equal(h.t, notFound, r.code, r.text())
 }
 
+// runningCache matches a cache in the output of kvd status, and captures its process ID.
+var runningCache = regexp.MustCompile(`process (\d+), limited`)
+
+func (h *localHost) status() string {
+	return command{bin: kvdBin, args: []string{"status"}, env: h.env}.run(h.t).stdout
+}
+
 // stopCaches signals the caches of all builds, and waits until they have ended.
 func (h *localHost) stopCaches(signal syscall.Signal) {
-	status := func() string { return command{bin: kvdBin, args: []string{"status"}, env: h.env}.run(h.t).stdout }
-	for _, match := range regexp.MustCompile(`process (\d+), limited`).FindAllStringSubmatch(status(), -1) {
+	for _, match := range runningCache.FindAllStringSubmatch(h.status(), -1) {
 		pid, err := strconv.Atoi(match[1])
 		require.NoError(h.t, err)
 		require.NoError(h.t, syscall.Kill(pid, signal))
 	}
 	await(h.t, "the caches have ended", func() error {
-		if text := status(); strings.Contains(text, "limited") || strings.Contains(text, "not answering") {
+		if text := h.status(); strings.Contains(text, "limited") || strings.Contains(text, "not answering") {
 			return fmt.Errorf("kvd status shows %s", text)
 		}
 		return nil
 	})
+}
+
+// sharesCache reports whether a release's kvctl uses the same cache as this build's.
+func sharesCache(t *testing.T, release string) bool {
+	h := newDirectoryHost(t)
+	h.requireTags(kvctlBin, h.tag(release, "probe"))
+	return len(runningCache.FindAllString(h.status(), -1)) == 1
 }
 
 func TestUpgradeLocalCache(t *testing.T) {
@@ -168,21 +181,22 @@ func TestUpgradeLocalCache(t *testing.T) {
 			after := h.tag(old, fmt.Sprint("after-", i))
 			h.requireTags(kvctlBin, after)
 			h.requireNoTag(kvctlBin, before)
-			h.requireTags(old, before, after)
+			h.requireTags(old, after)
+			if sharesCache(t, old) {
+				h.requireNoTag(old, before)
+			} else {
+				h.requireTags(old, before)
+			}
 		}
 	})
 
 	t.Run("one name for several revisions", func(t *testing.T) {
+		// Only the first two releases can reuse a name, because later ones take over the existing tags first.
 		h := newDirectoryHost(t)
-		var tags []taggedFiles
-		for _, old := range releases {
-			tag := h.tag(old, "v1")
-			if old != newest {
-				tag.name += "-" + tag.id
-			}
-			tags = append(tags, tag)
-		}
-		h.requireTags(kvctlBin, tags...)
+		older := h.tag(releases[0], "v1")
+		older.name += "-" + older.id
+		newer := h.tag(releases[1], "v1")
+		h.requireTags(kvctlBin, older, newer)
 	})
 
 	t.Run("old client that starts this kvd", func(t *testing.T) {
