@@ -207,6 +207,14 @@ def test_one_writer_serves_overlapping_saves(run):
     assert [load({"number": None}, run, path)["number"] for path in "01"] == [2, 1]
 
 
+def free_staged_states():
+    """Wait for DCP's threads, which keep a staged state for a moment after its save has ended."""
+    for thread in threading.enumerate():
+        if "Executor" in thread.name:
+            thread.join()
+    gc.collect()
+
+
 def test_stage_is_reused_once_it_is_free(run, stand_in, monkeypatch):
     # DCP logs a save's error, and pytest would keep it along with the staged state.
     monkeypatch.setattr(dcp.logger._dcp_logger, "disabled", True)
@@ -221,18 +229,15 @@ def test_stage_is_reused_once_it_is_free(run, stand_in, monkeypatch):
     planner.proceed.set()
     with pytest.raises(dcp.CheckpointException):
         save(state, run, is_async=True, planner=planner)
-    for thread in threading.enumerate():
-        if "Executor" in thread.name:
-            thread.join()
     del planner  # which has the staged state
-    gc.collect()
+    free_staged_states()
     save(state, run, is_async=True)
     assert stage._cache._lease.staging is staging
     assert stand_in.pinned == pinned
 
     del staging
     stage._cache.forget()
-    gc.collect()
+    free_staged_states()
     assert stand_in.pinned == {}
 
 
