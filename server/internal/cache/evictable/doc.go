@@ -27,7 +27,8 @@
 // The client reads the record, and then the chunks like any cached ones, except that the receipts name the owners.
 // A client that cannot get a chunk calls [Service.ReportMissing] on the key's leader. The leader asks the owner, and
 // removes the record if the owner lacks the chunk, has stopped or is silent (loss.go). Only after that does the
-// client hear that the value is gone. It reads the record again, and finds none or a newer one.
+// client hear that the value is gone. It reads the record again, and finds none or a newer one. The leader keeps
+// that newer value for a minute, so that a slow get ends even if the key is replaced all the time (reread.go).
 //
 // Suppose that an owner is cut off. The first get of one of its values misses after about three seconds, and later
 // gets miss at once. The job puts those values again, on other nodes. The records of the values that nobody requests
@@ -47,8 +48,9 @@
 // continues on another owner if necessary. A node drops values by itself only if its memory is
 // fuller than it had estimated, or if others take space faster than the evictor frees it.
 //
-// When a record is removed, the owner releases its chunks within two seconds. Chunks that were
-// never committed are released when their writer aborts, or has not renewed them for a minute.
+// When a record is removed, the owner releases its chunks within two seconds, unless a get has started
+// over with the value. Chunks that were never committed are released when their writer aborts, or has not renewed
+// them for a minute.
 //
 // # Invariants
 //

@@ -56,8 +56,11 @@ func (s *leaderService) ReportMissing(ctx context.Context, req *kvdv1.ChunkSet) 
 		c := decodeChunk(encoded)
 		if m.Names(c) {
 			named = append(named, &missingChunk{EvictableChunk: c, position: i, version: version})
-		} else {
-			gone[i] = true
+			continue
+		}
+		gone[i] = true
+		if m.Evictable() {
+			s.keepForReread(ns, m)
 		}
 	}
 

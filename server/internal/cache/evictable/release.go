@@ -26,6 +26,8 @@ const (
 type obsoleteQueue struct {
 	values []obsoleteValue
 	bytes  int64
+	// overdue has the values that are due, but that a get may be reading (reread.go). They do not count in bytes.
+	overdue []fsm.ObsoleteValue
 }
 
 type obsoleteValue struct {
@@ -38,15 +40,25 @@ func (q *obsoleteQueue) push(v fsm.ObsoleteValue) {
 	q.bytes += v.Manifest.Size
 }
 
-// popDue removes the values that have waited for an interval or exceed maxBytes, and returns their chunks.
-func (q *obsoleteQueue) popDue(maxBytes int64) (chunks []layout.EvictableChunk) {
+// popDue removes the values that have waited for an interval or exceed maxBytes, and returns their chunks. It
+// leaves those in rereads for a later call.
+func (q *obsoleteQueue) popDue(maxBytes int64, rereads *rereadSet) (chunks []layout.EvictableChunk) {
 	if q.bytes > maxBytes {
 		maxBytes /= 2 // so that many small values share a request
 	}
+	due := q.overdue
+	q.overdue = nil
 	for len(q.values) > 0 && (q.bytes > maxBytes || time.Since(q.values[0].since) >= interval) {
 		v := q.values[0]
 		q.values = q.values[1:]
 		q.bytes -= v.Manifest.Size
+		due = append(due, v.ObsoleteValue)
+	}
+	for _, v := range due {
+		if rereads.contains(v.Manifest.ID) {
+			q.overdue = append(q.overdue, v)
+			continue
+		}
 		for i := range v.Manifest.Chunks() {
 			chunks = append(chunks, v.Manifest.EvictableChunk(v.Key, i))
 		}
@@ -140,7 +152,7 @@ func (s *leaderService) dueChunks(namespace uint32, q *obsoleteQueue) []layout.E
 	if ns == nil {
 		return nil
 	}
-	due := q.popDue(s.reports.limit(ns) / obsoleteShare)
+	due := q.popDue(s.reports.limit(ns)/obsoleteShare, s.rereads.get(ns))
 	return slices.DeleteFunc(due, func(c layout.EvictableChunk) bool { return !isMember(s.cfg.Members.Node(c.Owner)) })
 }
 

@@ -49,12 +49,18 @@ type leaderService struct {
 	*node
 	reports *reportService
 	// oldest has, by shard, a version below which this node's replica has no record.
-	oldest *perNamespace[[]atomic.Uint64]
+	oldest  *perNamespace[[]atomic.Uint64]
+	rereads *perNamespace[*rereadSet]
 }
 
 func newLeaderService(n *node, reports *reportService) *leaderService {
 	newState := func() []atomic.Uint64 { return make([]atomic.Uint64, n.cfg.Spec.GetShards()+1) }
-	return &leaderService{node: n, reports: reports, oldest: newPerNamespace(newState)}
+	return &leaderService{
+		node:    n,
+		reports: reports,
+		oldest:  newPerNamespace(newState),
+		rereads: newPerNamespace(func() *rereadSet { return &rereadSet{} }),
+	}
 }
 
 // An evictorService keeps those namespaces within their limits whose evictorShard this node leads.

@@ -91,7 +91,8 @@ type Config struct {
 	Spec   *kvdv1.ClusterSpec
 	// NewMember means that no earlier process has had NodeID, and so none has issued receipts with it.
 	NewMember bool
-	// ChunkGrace is how long an uncommitted value is kept without being renewed.
+	// ChunkGrace is how long an uncommitted value is kept without being renewed, and a replaced one for a get that
+	// has started over with it.
 	ChunkGrace time.Duration
 	HeapBytes  uint64
 
@@ -167,6 +168,7 @@ func (s *Service) forgetDropped() {
 	dropped := s.cfg.Namespaces.Dropped
 	s.ownerService.namespaces.forget(dropped)
 	s.leaderService.oldest.forget(dropped)
+	s.leaderService.rereads.forget(dropped)
 	s.evictorService.namespaces.forget(dropped)
 	s.reportService.namespaces.forget(dropped)
 }
