@@ -423,12 +423,17 @@ test-rails: guest ## test pairing, striping and failover on four isolated Soft-R
 bench-rdma: guest ## compare instruction counts of verbs reads with perftest
 	@$(GO) test -v -vet=off $(GUEST_TEST_FLAGS) -exec '$(GUEST) --counted' -run '^TestRDMASpeed' ./test/e2e
 
-.PHONY: bin/bench bench bench-report bench-report-env bench-smoke
+.PHONY: bin/bench bench bench-compare bench-report bench-report-env bench-smoke
 bin/bench:
 	$(GO) build -buildvcs=false -o bin/ ./bench
 
 bench: ## measure and publish docs/performance.md, or only SECTIONS='store s3' (see bench/README.md)
 	@bench/publish.sh $(SECTIONS)
+
+bench-compare: build bin/bench ## compare the speed of the main calls with the newest released commit, or with COMPARE_WITH=COMMIT
+	tree=$$(test/framework/tools/release-tree.sh $(COMPARE_WITH)) && \
+		$(GO) -C "$$tree" build -buildvcs=false -o $(CURDIR)/bin/baseline/ ./cmd/kvd ./cmd/kvctl
+	bin/bench compare $(COMPARE_ARGS)
 
 bench-report-env:
 	$(PYTHON_ENV) report
@@ -444,6 +449,7 @@ bench-smoke: build bin/bench ## run the benchmarks that need no Python, at small
 	bin/bench s3 --objects 20 --size 16MiB --duration 100ms --rounds 1
 	bin/bench store --keys 500 --prefix-keys 500 --missed 500 --duration 100ms --rounds 1 --waits 3
 	bin/bench scan --keys 500 --rounds 1
+	bin/bench compare --baseline bin --rounds 1 --duration 50ms
 	unshare --mount bin/bench calls --scenarios go,mount-local,kvctl,s3-store --files many,checkpoint --many 2 --shards 2
 
 # A Debian version must start with a digit, which a commit hash may not.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/kvd-io/kvd/bench/internal/calls"
 	"github.com/kvd-io/kvd/bench/internal/checkpoint"
+	"github.com/kvd-io/kvd/bench/internal/compare"
 	"github.com/kvd-io/kvd/bench/internal/epoch"
 	"github.com/kvd-io/kvd/bench/internal/harness"
 	"github.com/kvd-io/kvd/bench/internal/hosts"
@@ -35,7 +36,7 @@ func main() {
 	}
 	cmd.CompletionOptions.DisableDefaultCmd = true
 	cmd.AddCommand(hosts.Command(), epoch.Command(), checkpoint.Command(), mount.Command(), s3.Command(),
-		store.Command(), store.ScanCommand(), calls.Command(), scale.Command())
+		store.Command(), store.ScanCommand(), calls.Command(), scale.Command(), compare.Command())
 	if err := cmd.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
 		os.Exit(1)

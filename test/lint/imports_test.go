@@ -120,7 +120,7 @@ var allowed = map[string][]string{
 	"test/framework/tools/fakeverbs": {"test/framework/fakeverbs"},
 
 	"cmd": {"..."},
-	"bench": {"bench/...", "client", "client/local", core, admin, "internal/ops/devcluster",
+	"bench": {"bench/...", "client", "client/local", core, admin, "internal/ops/bench", "internal/ops/devcluster",
 		"test/framework/daemon", "test/framework/netns", "test/framework/s3test", "storage/piece"},
 	"jepsen/sim": {"..."},
 	"demo":       {"client", admin, values, "internal/ops/devcluster", "test/framework/s3test"},

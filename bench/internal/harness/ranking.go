@@ -15,7 +15,8 @@ func (r *Run) PrintWorstFirst() { r.report.ranked = true }
 // A comparison is a pair of results of the same task.
 type comparison struct {
 	kvd, baseline *Result
-	speed         float64 // of kvd, relative to the baseline; the median of the rounds
+	speed         float64   // of kvd, relative to the baseline; the median of speeds
+	speeds        []float64 // in each round
 }
 
 func compare(kvd, baseline *Result) comparison {
@@ -27,7 +28,7 @@ func compare(kvd, baseline *Result) comparison {
 			speeds = append(speeds, baseline.Rounds[i]/kvd.Rounds[i])
 		}
 	}
-	return comparison{kvd: kvd, baseline: baseline, speed: Median(speeds)}
+	return comparison{kvd: kvd, baseline: baseline, speed: Median(speeds), speeds: speeds}
 }
 
 // rank returns all comparisons, worst first.
@@ -44,7 +45,7 @@ func rank(results []*Result) (comparisons []comparison) {
 }
 
 func (r *Report) appendRanking(t table.Writer) {
-	t.AppendHeader(table.Row{"speed", "task", "kvd", "baseline", "details of kvd"})
+	t.AppendHeader(table.Row{"speed", "range of rounds", "task", "kvd", "baseline", "details of kvd"})
 	median := func(result *Result) string { return formatValue(Median(result.Rounds)) + " " + result.Unit }
 	for _, c := range rank(r.Results) {
 		var details []string
@@ -53,6 +54,7 @@ func (r *Report) appendRanking(t table.Writer) {
 		}
 		t.AppendRow(table.Row{
 			formatValue(c.speed) + "x",
+			formatRange(c.speeds),
 			c.kvd.Task,
 			median(c.kvd),
 			c.baseline.System + " " + median(c.baseline),

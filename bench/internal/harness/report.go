@@ -76,16 +76,21 @@ func (r *Report) write(w io.Writer, jsonFile string) error {
 func (r *Report) appendResults(t table.Writer) {
 	t.AppendHeader(table.Row{"task", "system", "median", "unit", "range of rounds", "floor"})
 	for _, result := range r.Results {
-		spread := ""
-		if len(result.Rounds) > 1 {
-			spread = formatValue(slices.Min(result.Rounds)) + " to " + formatValue(slices.Max(result.Rounds))
-		}
+		spread := formatRange(result.Rounds)
 		floor := ""
 		if result.Floor > 0 {
 			floor = formatValue(result.Floor)
 		}
 		t.AppendRow(table.Row{result.Task, result.System, formatValue(Median(result.Rounds)), result.Unit, spread, floor})
 	}
+}
+
+// formatRange returns the range of some rounds, or nothing if there is only one.
+func formatRange(rounds []float64) string {
+	if len(rounds) < 2 {
+		return ""
+	}
+	return formatValue(slices.Min(rounds)) + " to " + formatValue(slices.Max(rounds))
 }
 
 func formatValue(v float64) string {

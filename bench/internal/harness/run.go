@@ -171,6 +171,9 @@ func (r *Run) Sub(f func(*Run) error) (err error) {
 	return f(&sub)
 }
 
+// UsePrograms makes the run take kvd's programs from another directory, which must be absolute.
+func (r *Run) UsePrograms(dir string) { r.bin = dir }
+
 // Cleanup registers a function to call when the run ends. The last one is called first.
 func (r *Run) Cleanup(f func()) { r.cleanups = append(r.cleanups, f) }
 
