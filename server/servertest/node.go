@@ -42,7 +42,7 @@ func (n *Node) LogEntries() int {
 }
 
 // Metric returns the sum of the series of the named counter or gauge whose labels, in the order of
-// their names, start with the given values. An empty value matches any.
+// their names, start with the given values. An empty value matches any. For a histogram, it counts the observations.
 func Metric(t testing.TB, n *Node, name string, labels ...string) (sum float64) {
 	families, err := n.Metrics.Gather()
 	require.NoError(t, err)
@@ -52,7 +52,7 @@ func Metric(t testing.TB, n *Node, name string, labels ...string) (sum float64) 
 		}
 		for _, m := range f.GetMetric() {
 			if hasLabels(m.GetLabel(), labels) {
-				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue()
+				sum += m.GetCounter().GetValue() + m.GetGauge().GetValue() + float64(m.GetHistogram().GetSampleCount())
 			}
 		}
 	}

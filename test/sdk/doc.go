@@ -9,4 +9,6 @@
 //
 // The calls go through package client, except those that only package core has (core_test.go).
 // Concurrency and faults are left to the simulator and to Jepsen.
+//
+// costs_test.go is separate from the model. It limits the work that the main calls cause.
 package sdk
