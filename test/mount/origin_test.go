@@ -225,7 +225,9 @@ func TestNoDeleteThroughLink(t *testing.T) {
 		require.ErrorIs(t, os.RemoveAll(m.path("latest")), syscall.EPERM)
 		require.ErrorIs(t, os.RemoveAll(m.path("absolute")), syscall.EPERM)
 		require.Contains(t, m.log(), "never deletes")
-		require.ErrorIs(t, syscall.Rename(m.path("latest"), m.path("prev")), syscall.EPERM)
+		// The refusal comes after the copies, and any failure from then on is EIO.
+		require.ErrorIs(t, syscall.Rename(m.path("latest"), m.path("prev")), syscall.EIO)
+		require.Regexp(t, "failed to rename.*never deletes", m.log())
 		shell(t, m.dir, "echo new >latest/new; mkdir latest/dir; echo later >later")
 		flush()
 		require.Equal(t, "weights\nnew\nlater\n", shell(t, dir, "cat step10/model step10/new later"))
