@@ -292,7 +292,7 @@ jepsen-controls: ## check the broken variants that chaos leaves out
 	$(GO) run ./jepsen --control batch-twice,key-twice-in-batch
 	$(GO) run ./jepsen --control upload-unordered,key-unordered,merged-across,log-unordered,delete-before-log,late-request-ignored
 	$(GO) run ./jepsen --control nested-unordered,siblings-ordered,new-file-unordered,overwrite-unordered,delete-all-at-once
-	$(GO) run ./jepsen --control stale-metadata-contradicts,stale-metadata-outlives-record,evicted-resurfaces
+	$(GO) run ./jepsen --control stale-metadata-contradicts,stale-metadata-outlives-record,evicted-resurfaces,copy-all-at-once
 
 JOBSIM_TIME ?= 30m
 jobsim: ## simulate training jobs on a failing fleet, with new seeds for JOBSIM_TIME

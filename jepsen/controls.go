@@ -127,6 +127,7 @@ var controls = []control{
 	{variant: "new-file-unordered", pkg: "server/internal/checkpoint/writeback", test: "TestDirectoryOrder"},
 	{variant: "overwrite-unordered", pkg: "server/internal/checkpoint/writeback", test: "TestDirectoryOrder"},
 	{variant: "delete-all-at-once", workload: "checkpoint", nemesis: "none", transport: "mixed"},
+	{variant: "copy-all-at-once", pkg: "internal/sdk/object", test: "TestTreesKeepMarkersBehindTheirData"},
 	{variant: "file-before-row", sim: true},
 	{variant: "commit-uncovered", sim: true},
 	{variant: "writer-trusted", sim: true},

@@ -37,7 +37,7 @@ var rareVariants = []string{
 	// Unit tests catch these.
 	"rollback-unbounded", "rollback-intransitive", "fenced-by-key", "resolved-loss-forgotten", "append-resolves-loss",
 	"stale-metadata-contradicts", "stale-metadata-outlives-record",
-	"rows-unfenced",
+	"rows-unfenced", "copy-all-at-once",
 	"upload-unordered", "key-unordered", "merged-across", "log-unordered", "delete-before-log", "late-request-ignored",
 	"nested-unordered", "siblings-ordered", "new-file-unordered", "overwrite-unordered",
 }
