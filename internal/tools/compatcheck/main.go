@@ -3,7 +3,7 @@
 //   - No line of .ci/releases has been removed.
 //   - No fixture has been changed or removed since the first released commit.
 //   - Every public name of a released commit, or of the main branch, still exists or has an upgrade
-//     step in the changelog.
+//     step in docs/operating/upgrading.md.
 //
 // Run it in the root of the repository, which must have its history.
 package main
@@ -49,11 +49,11 @@ func check() ([]string, error) {
 
 // checkNames reports the public names of the commits that are gone without an upgrade step.
 func checkNames(commits []string) ([]string, error) {
-	changelog, err := os.ReadFile("CHANGELOG.md")
+	page, err := os.ReadFile(upgradePage)
 	if err != nil {
 		return nil, err
 	}
-	steps := upgradeSteps(string(changelog))
+	steps := upgradeSteps(string(page))
 	libraries, err := compiledLibraries(append([]string{kvctlPackage}, publicPackages...))
 	if err != nil {
 		return nil, err
@@ -79,8 +79,8 @@ func checkNames(commits []string) ([]string, error) {
 			}
 			reported[n] = true
 			problems = append(problems, fmt.Sprintf(
-				"%v of commit %.8s is gone; restore it, or add an item with the words %q under %q in CHANGELOG.md",
-				n, commit, n.words(), upgradeHeading))
+				"%v of commit %.8s is gone; restore it, or add an item with the words %q under %q in %s",
+				n, commit, n.words(), upgradeHeading, upgradePage))
 		}
 	}
 	return problems, nil

@@ -103,15 +103,18 @@ func addPythonNames(names nameSet, tree string) error {
 	return err
 }
 
-const upgradeHeading = "Upgrade steps"
+const (
+	upgradePage    = "docs/operating/upgrading.md"
+	upgradeHeading = "Upgrade steps"
+)
 
-// upgradeSteps returns the list items and the table rows under each [upgradeHeading] of a changelog,
+// upgradeSteps returns the list items and the table rows under each [upgradeHeading] of a page,
 // each as one line.
-func upgradeSteps(changelog string) []string {
+func upgradeSteps(page string) []string {
 	var steps []string
 	level := 0 // of the heading, or zero outside its section
 	inCode := false
-	for line := range strings.Lines(changelog) {
+	for line := range strings.Lines(page) {
 		if strings.HasPrefix(strings.TrimSpace(line), "```") {
 			inCode = !inCode
 		}

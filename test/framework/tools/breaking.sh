@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Reports incompatible changes to the protobuf definitions and the public Go packages since the
-# commit whose files are in $BASELINE. A change in Go passes if the changelog has its upgrade step.
+# commit whose files are in $BASELINE. A change in Go passes if it has an upgrade step.
 set -euo pipefail
 
 # Neither tool is in go.mod, which would add its modules to the graph of the SDK's users.
 buf=$(test/framework/tools/conda-bin.sh --always buf buf=1.66.0)
 apidiff=("${GO:-go}" run golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f)
-steps=$(awk '/^##?#? / { inside = /Upgrade steps/ } inside' CHANGELOG.md)
+page=docs/operating/upgrading.md
+steps=$(awk '/^## / { inside = /Upgrade steps/ } inside' "$page")
 exported=$(mktemp)
 trap 'rm -f "$exported"' EXIT
 status=0
@@ -23,7 +24,7 @@ for package in "${packages[@]}"; do
 	while read -r change; do
 		name=${change%%:*}
 		if [ -n "$change" ] && ! grep -qwF -- "${name##*[ .]}" <<<"$steps"; then
-			echo "$package has an incompatible change without an upgrade step in CHANGELOG.md: ${change#- }"
+			echo "$package has an incompatible change without an upgrade step in $page: ${change#- }"
 			status=1
 		fi
 	done <<<"$changes"
