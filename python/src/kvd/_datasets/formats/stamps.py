@@ -8,12 +8,15 @@ therefore proves nothing, and only calls for a comparison:
 1. The indexer takes a file's stamp before it reads the file, and stores the stamp beside the index.
 2. A dataset trusts an index that has the file's current stamp. Otherwise it reads the file and
    compares the samples with the index, and fails only if they differ. It may not write to the index
-   URL, so it remembers a successful comparison in the user's cache directory.
+   URL, so it remembers a successful comparison under $XDG_CACHE_HOME/kvd/indexes.
 3. The indexer compares in the same way. It then adds the new stamp, or builds the index again.
 
-An index without any stamp, as earlier versions have stored them, is trusted by a dataset if it was
-written after the file's change time. A process that does not have the directory mounted gets no
-stamps. In such a process, the indexer compares all files, and a dataset none.
+A process gets no stamps unless it has the directory at the same path as the nodes. In such a
+process, the indexer compares all files each time, and a dataset compares none.
+
+An index that such a process or an earlier version has built has no stamp. A dataset trusts that
+index if it was written after the file's change time. Renaming an older directory into place leaves
+the change times of its files as they were, so only the indexer notices such a replacement.
 """
 
 from __future__ import annotations

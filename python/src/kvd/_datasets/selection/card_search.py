@@ -6,8 +6,11 @@ different configurations. There are two exceptions:
 - The caller's rights may end at its URL, in which case nothing says that there is a card above.
 - A chosen revision must open while the bucket is down, but a card above the revision is not cached.
   The dataset then does without that card if it is not *needed*, which means that the files are the
-  numbered shards of one directory, or the classes of an image folder, or that the caller has asked
-  for all files.
+  numbered shards of one directory, the classes of an image folder, or those of a `Dataset` with at
+  most one subdirectory, or that the caller has asked for all files.
+
+A card is also an error if it is not valid YAML in UTF-8, or if its paths lead to the directory of
+the selected files but match no file.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 A plain listing can have rows that nobody wants to train on, and nothing in the rows would show it:
 those of another split (splits.py) or configuration (cards.py), those that a table has deleted, or
 those of a failed task.
+
+Tables and unfinished Spark jobs are recognized by their metadata under the prefix. A prefix may
+also name only a part of one, such as a partition, so kvd looks for that metadata beside the prefix
+and above its partitions too, where the caller may list. It does so for a table only if the files
+are Parquet, and for a job only if they are Parquet or JSON Lines and no revision has been chosen.
 """
 
 from __future__ import annotations
