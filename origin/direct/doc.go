@@ -28,8 +28,16 @@
 // upload began. A Stream then begins another if it can still produce the parts, and otherwise fails with
 // ErrOvertaken. Dropping the condition instead would let a late completion replace a newer object.
 //
+// That error can only affect a streamed write of more than 16 MiB: a file that Python or Go has
+// opened, "kvctl put" from a pipe, "kvctl load" from a tar archive, or a mount's file whose sent
+// parts have not been kept.
+//
 // Python reports ErrOvertaken as OriginConflictError, because callers would conclude from
 // ConflictError that their own condition has failed.
+//
+// Before its first change with a condition of the caller's, a client tests that kind of condition
+// on a hidden object, and fails the write if the store ignores it. Otherwise it only warns, namely
+// if the store rejects a condition, or ignores that of a delete or a large append.
 //
 // A role that may only write cannot inspect a key. Its requests have no condition, like those of the AWS
 // SDKs, and a change whose caller has set one is denied.

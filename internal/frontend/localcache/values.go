@@ -10,6 +10,9 @@ import (
 
 // ValuesService is the [Store.Service] of the cache that keeps computed values. The values have a cache of their own
 // because they need no origin, and because no other build has to take over tags from a copy of their records.
+//
+// The values outlast a reboot, unless KVD_CACHE_DIR is on a network file system. They are not synced, so a crash can
+// lose the newest ones. While no program uses them, a cache of files may delete them to make room.
 const ValuesService = "computed values"
 
 // openValues is like [Open] for the name of a namespace that evicts. The cache creates the namespace if necessary.

@@ -16,6 +16,11 @@
 // calls [InheritSession], connects to the cluster, and calls [Start]. The resulting [Mount] serves
 // requests until [Mount.Stop] ends the mount or [Mount.Leave] leaves it to the next process.
 //
+// If its namespace is dropped, a mount opens its source again. It finds a tag or a revision ID only
+// if the bucket's files are unchanged, and keeps looking at growing intervals of up to five
+// minutes. A mount with a revision file keeps its listing, and so does one with --snapshot, which
+// stores the listing in --spool-dir and $TMPDIR.
+//
 // A stopped mount stays in the mount table and fails all calls until the user unmounts it or mounts
 // again. Unmounting would let a job that is still running write to the local directory beneath, and
 // no permissions on that directory would stop root.

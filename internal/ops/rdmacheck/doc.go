@@ -25,6 +25,9 @@
 //     [RestartDelay]. All READs must then fail, even if the target has not finished exiting.
 //
 // A violation proves that the device is unsuitable. The absence of violations is only evidence.
+// For example, the target has one connection, whereas a node may have thousands for the kernel to
+// close. The trials also leave out a working card if it cannot be reached, if its host has more
+// than eight ports, or if the other host has fewer ports.
 //
 // The servers start before the benchmark's nodes, and hold all of their ports. No node starts unless
 // each server has answered at its node's address, which might otherwise lead to a running cluster.

@@ -23,11 +23,23 @@ import (
 //  3. The SDK's ETag, which has a hyphen.
 //
 // The cluster forgets the first ETag some time after the upload. If the origin's ETag is not the same
-// hash, the upload has put the hash in the object's metadata, where rclone finds it.
+// hash, the upload has put the hash in the object's metadata, where rclone finds it. S3's ETag is the
+// hash only if kvd has uploaded the file with one PUT, as it does up to 8 MiB, and has not copied or
+// renamed it. The hash is lost in a directory without extended attributes, as on NFS version 3, or if
+// the file's own metadata leaves no room for the 33 bytes of the entry.
 //
 // A file that is written through a mount thus has the third ETag until its upload, and then the
 // second. A download that began before the upload still names the third in If-Match, and must not
 // fail. Conditions therefore accept the SDK's ETag too, which identifies the contents just as well.
+//
+// A multipart upload keeps the ETag of its response, because rclone's check would otherwise race
+// with the upload to the origin. In an immutable namespace, writing the same contents again keeps
+// the old ETag.
+//
+// Uploading every value with one PUT would make the origin's ETag the hash, but the leader would
+// send up to 5 GiB over one connection while all later changes wait. Taking the ETag from the
+// metadata would cost a listing one HEAD request for each object. Reconsider this design if clients
+// need the hashes of a mount's files before their upload.
 
 // etagOf returns an object's ETag, without quotes. info must have been asked to include S3ETag.
 func etagOf(info kvd.Info) string { return cmp.Or(info.GatewayETag, info.S3ETag, info.ETag) }

@@ -53,4 +53,24 @@
 //
 // Hosts without a cluster share only the origin. The client of a direct mount (Config.Direct) sends
 // each change, lookup and listing there, so a job's own barriers order the changes of its hosts.
+//
+// The client does not repeat a conditional write whose outcome is unknown, but the mount does
+// repeat an exclusive create, again on the condition that the file is absent.
+//
+// If another host appends to a log of 16 MiB or more, this host's writers can still append, but its
+// readers must open the log again, and mmap fails.
+//
+// Locks are leases in the bucket, which have these costs and limits:
+//
+//   - The client keeps a lease for half a second after the unlock, so a program that locks again at
+//     once, as SQLite does, needs no request. A host that keeps doing so lets a waiting host in
+//     within about four seconds.
+//   - A mount takes one new lease at a time. Before Linux 6.5, each new lease also costs a request
+//     for every name that was looked up within the maximum age.
+//   - Changes wait once a lease has not been renewed for 12 seconds.
+//   - A shared lock does without a lease only if the mount may not write to the directory, or if
+//     nobody can get an exclusive lock. If its lease is refused for another reason, as in a full
+//     bucket, it fails with EIO.
+//   - In a bucket without conditions, the next open of a refused lock file fails too, so that old
+//     versions of Python's filelock do not retry forever (lockrefusals.go).
 package filesystem

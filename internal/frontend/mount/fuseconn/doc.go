@@ -22,6 +22,10 @@
 // kernel's read-ahead. When that request fails, the kernel sends another for just one page, and
 // returns the error of the second request.
 //
+// SIGINT does not interrupt a read if the program has mapped the file, because the read may then be
+// for a page fault, whose failure would kill the program with SIGBUS. Nor does it if the mount
+// cannot inspect the program, or while the serving process is being replaced.
+//
 // /proc does not show a caller in another PID namespace, so its signals cannot be told apart. Any
 // signal ends the wait of such a caller once its request is five seconds old, because a spurious
 // EINTR is a lesser harm than a container that cannot be deleted.

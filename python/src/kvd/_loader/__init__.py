@@ -27,4 +27,20 @@ Four invariants make that correct:
   its ID and the epoch, so skipping needs neither communication nor state (reader.py).
 - The position advances when the training loop receives a batch, and never when a worker reads one
   (loader.py).
+
+The loader and its adapters rely on private parts of other libraries: PyTorch's count of
+collectives, accelerate's `GradientState`, the Trainer's `gather_function` and Lightning's count of
+batches. The loader also hooks the frameworks' `backward` and Lightning's logged means (hooks.py).
+
+These alternatives were rejected:
+
+- A collective in each epoch would hang a job in which one rank looks at a batch.
+- If a new loop restarted an unfinished epoch, a loop that limits its steps would see the same
+  samples forever. If it continued that epoch, a look at one batch would lose the batch.
+- A warning about unread padding would correct no metric, and an error at the end of the pass would
+  end a job after an epoch's work.
+- Shuffling a mixture's indices would let a small dataset repeat samples before it had used all.
+  Drawing each sample's dataset would make a resumed job replay the draws.
+- If datasets were recognized by their contents, one that has grown would count as new. Looking
+  inside unknown wrappers would mean guessing their indices.
 """

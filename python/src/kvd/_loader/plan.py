@@ -1,4 +1,8 @@
-"""Divides an order into the batches of one rank."""
+"""Divides an order into the batches of one rank.
+
+Padding comes last in a step, where accelerate's `gather_for_metrics` cuts it off. Without padding,
+the last two steps share their samples, so that all ranks still take equally many steps.
+"""
 
 from __future__ import annotations
 

@@ -122,6 +122,8 @@ def load_safetensors(
         parts = _select(model, names, rows or {})
         # Hosts begin at different places, so that together they fetch all of a cold model at once.
         # The ranks of one host agree, because they may share what their node has just received.
+        # The price is that a model which exceeds the cache may be fetched more than once. A stream
+        # keeps its order instead, because its callers may run collectives.
         in_file_order = sorted(parts)
         first = zlib.crc32(_host_id()) % max(len(parts), 1)
         rotated = in_file_order[first:] + in_file_order[:first]

@@ -40,7 +40,8 @@
 // A node's memory and drives hold the same chunks. Its capacity for a namespace is therefore the
 // larger of two amounts: the namespace's fair share of the working drives, and the memory that the
 // namespace has or can still get. The evictor keeps a namespace within its quota, within fifteen
-// sixteenths of the nodes' total capacity, and within the servers' room for records.
+// sixteenths of the nodes' total capacity, and within the servers' room for records. In effect,
+// a node keeps up to seven eighths of its share.
 //
 // A node reserves room for a whole value when the first chunk arrives. If there is none, the node
 // refuses the value instead of dropping another, and the evictor frees room for that size on each

@@ -60,6 +60,11 @@
 // time. If a node gets a hint in place of an owner that is still connected, it passes the hint on
 // to that owner.
 //
+// Warm and evict jobs cannot take the place of hints, because they need a quorum and a token that
+// can write, and they evict the chunks of any namespace. Deleting the previous window would take
+// chunks from other jobs, and discard data that fits. Prefetching alone is not enough either,
+// because a node could not tell one job's previous window from another job's next one.
+//
 // # Other protocols
 //
 //   - peers.go explains how a node fills misses from other nodes.

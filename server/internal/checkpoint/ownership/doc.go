@@ -37,6 +37,15 @@
 // A directory ceases to be written and external after its last record has been removed (trim.go).
 // The meta group still remembers that it has been written (history.go).
 //
+// That memory errs toward "written". If over a hundred directories beside each other are written
+// within an hour, the list replaces them with their parent's whole tree, which the meta group then
+// remembers for good. In a cluster without a state, "kvctl flush" then also succeeds for a mistyped
+// URL in that tree.
+//
+// Each lookup of a growing log in an external directory uploads the log again, which removes the
+// version that a client has open. A client therefore loads such a file into the cache when it opens
+// the file. It does so only up to 64 MiB, so a larger log can become stale while it is open.
+//
 // # Ownership
 //
 // A namespace writes only the keys that it owns. It acquires a directory when a client opens the

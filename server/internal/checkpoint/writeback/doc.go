@@ -61,6 +61,10 @@
 // that are invalid, too large or not implemented. The health check also names any failing change
 // that is ten seconds old.
 //
+// A file system would refuse a/b if it has the file a, so the leader refuses such a put before it
+// is queued. While the file system does not answer, the leader can compare the put only with the
+// queue.
+//
 // # Overviews
 //
 // Each of these files begins with an overview of its protocol:

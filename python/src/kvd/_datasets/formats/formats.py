@@ -20,6 +20,9 @@ can therefore share a directory of indexes.
 
 The names determine the sizes of both objects, so a listing shows which files are complete,
 whatever the order in which the objects have reached the bucket.
+
+One index for a whole dataset was rejected, because every new file would outdate it, and hosts could
+not build it independently.
 """
 
 from __future__ import annotations

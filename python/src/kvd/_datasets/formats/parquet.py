@@ -10,6 +10,10 @@ bytes of an array, and whose code is the position of the array's type in _DTYPES
 
 A copy depends only on its own file. Its values get the types of the whole dataset (see schema.py)
 when they are decoded.
+
+Arrow's own format would be slower and larger than MessagePack, and pickle would let whoever writes
+a copy run code in the job. Compression dictionaries are not used, because every worker would need
+those of all files.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ overflow or round only because the first type is narrower, kvd takes the wider o
 
 pandas stores an unnamed index in a column, unless it is a range. So whether a file has that column
 is an accident, such as a filter that removed a row. As in pyarrow, the first file decides.
+
+The merged schema is applied when a row is decoded, so the indexer tries in advance any cast that
+could fail.
 """
 
 from __future__ import annotations

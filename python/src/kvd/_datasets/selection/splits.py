@@ -14,6 +14,9 @@ Files belong together only if their names have the same splits in the same order
 difference allows several readings. For example, books-0.jsonl beside chat-train-0.jsonl may be more
 training data or a benchmark. A file's splits never depend on the other files, so a group that an
 error has suggested is still one group when the user selects it.
+
+For the same reason, kvd does not guess which split is meant. A default of "train" would let a job
+silently evaluate on its training data. Reconsider the rule if a common layout needs `mix_splits`.
 """
 
 from __future__ import annotations

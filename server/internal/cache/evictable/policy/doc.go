@@ -24,6 +24,12 @@
 // Under LRU, the least recently used eighth of the values is cold. In a fixed subset, a value is
 // cold once it has been idle for 2.5 epochs. The history of uses may take a 32nd of the heap.
 //
+// Two patterns of use lose hits. A reader that follows a writer, and starts while the fixed subset
+// is winning, misses about as many values as it is behind. And a long single pass over new keys
+// looks like a new dataset, so it evicts values that are in use. Protecting every value that has
+// been read would prevent the second, but values that nobody reads again would then keep out a new
+// dataset.
+//
 // No node sees a one-sided read, so clients report their reads, after 20 ms or more. clock.go
 // explains how the policy dates such a read. A report that arrives between two shards' parts of a
 // batch can make the first part look too old, which costs hits.
