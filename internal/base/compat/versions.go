@@ -1,14 +1,14 @@
 package compat
 
 // protocol is a string so that the upgrade test can link the builds of future releases with -X.
-var protocol = "29-29"
+var protocol = "29-30"
 
 // Protocol has the versions that this build speaks with other processes: as a client, a node, a
 // local cache or a part of the CSI driver.
 //
 // Two processes accept each other if their ranges overlap, and the newer one must then use nothing
-// that the older one lacks. A change therefore raises only Max. Raising Min ends the support of
-// every job that has pinned an older build.
+// that the older one lacks. Each release raises Max, and works with the release before it. Min may
+// therefore rise to that release's Max, after which the code for lower versions can be deleted.
 var Protocol = ParseRange(protocol)
 
 // EntryFormat is the newest format of Raft log entries that this build applies. A new kind of entry,
@@ -24,7 +24,7 @@ var Agent = Range{Min: 7, Max: 8}
 
 // The stored formats. A build writes Max, and reads every version from Min. Raise Max for any change
 // that an older build would misread, which includes a new field that it must not ignore. Never raise
-// Min, because users have data in every version.
+// the Min of a format on disk, because users have data in every version.
 var (
 	// DataDir covers all that a node keeps in its data directory and its write directories. Package
 	// migrate has a step for each version after Min.

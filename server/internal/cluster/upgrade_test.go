@@ -51,11 +51,9 @@ func TestNewEntriesWaitForEveryServer(t *testing.T) {
 			_, err := leader.RememberWritten(ctx, dirs)
 			require.ErrorContains(t, err, "server 2 is down or runs an older kvd")
 			require.Error(t, propose())
-			require.False(t, leader.AllUpgraded(ctx))
 		}
 		leader.HelloAll = helloAll
-		require.True(t, leader.AllUpgraded(ctx))
-		require.Zero(t, leader.EntryFormat(), "asking must leave the way back to the old version open")
+		require.Zero(t, leader.EntryFormat())
 
 		// A server has joined since the others were asked.
 		outdated := &kvdv1.UpgradeOp{Servers: []uint64{1, 2}}

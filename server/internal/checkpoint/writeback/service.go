@@ -80,8 +80,6 @@ type Meta interface {
 	UpdateNamespace(context.Context, *kvdv1.UpdateNamespaceRequest) (*kvdv1.UpdateNamespaceResponse, error)
 	// ConfirmedList returns all namespaces, and whether a quorum has confirmed them.
 	ConfirmedList(context.Context) ([]*kvdv1.NamespaceInfo, bool)
-	// AllUpgraded reports whether every server is known to apply this build's log entries.
-	AllUpgraded(context.Context) bool
 	// Await waits briefly until this node's metadata meets a condition.
 	Await(ctx context.Context, done func() bool) error
 }
@@ -368,7 +366,6 @@ func (s *Service) lead(ctx context.Context, ns *kvdv1.NamespaceInfo, r *replica.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.leaders[ns.GetId()] = l
-	s.running.Go(func() { l.uploader.spans.watchServers(l.ctx, s.cfg.Meta.AllUpgraded) })
 	s.running.Go(func() { l.reclaimSpace(l.ctx) })
 	s.running.Go(func() { l.uploader.watchLosses(l.ctx, l.rollbackAfter) })
 	s.running.Go(func() {

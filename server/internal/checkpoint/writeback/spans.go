@@ -5,11 +5,9 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
-	"sync/atomic"
 	"time"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
-	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -31,37 +29,24 @@ import (
 // A bulk call has only some of its files in flight at a time, which would form a chain of small
 // waves. All of its writes therefore count as having begun with the call.
 
-// upgradeCheckInterval is how often a leader asks whether all servers know of spans.
-const upgradeCheckInterval = 30 * time.Second
-
 // A spanRecorder adds spans to the write IDs of one uploader.
 type spanRecorder struct {
 	scope   layout.CacheScope
 	url     string // of the origin
 	created time.Time
-	// enabled is set while all servers know of spans. An older leader would take an object with a span for
-	// the result of another write, and could report a conflict with the change that it has taken over.
-	enabled atomic.Bool
 }
 
-// watchServers keeps r.enabled up to date until ctx is done.
-func (r *spanRecorder) watchServers(ctx context.Context, allUpgraded func(context.Context) bool) {
-	for running := true; running; running = syncutil.Sleep(ctx, upgradeCheckInterval) {
-		r.enabled.Store(allUpgraded(ctx))
-	}
-}
-
-// records reports whether the object of c gets a span.
-func (r *spanRecorder) records(c *kvdv1.Change) bool {
+// hasSpan reports whether the object of c gets a span.
+func hasSpan(c *kvdv1.Change) bool {
 	merged := c.Version != c.Index
-	return r.enabled.Load() && !merged && !c.Log && !c.Delete && !origin.IsMarker(string(c.Key))
+	return !merged && !c.Log && !c.Delete && !origin.IsMarker(string(c.Key))
 }
 
 // writeID returns the write ID that is stored with the object of c. isNew says that the origin is known to
 // lack the key.
 func (r *spanRecorder) writeID(c *kvdv1.Change, isNew bool) string {
 	id := writeIDOf(r.scope, c)
-	if !r.records(c) {
+	if !hasSpan(c) {
 		return id.String()
 	}
 	began := c.After
@@ -82,7 +67,7 @@ func (r *spanRecorder) logID(c *kvdv1.Change) uint64 {
 // checkNew finds out whether a large file is new, if the file's span depends on that.
 func (t *task) checkNew(ctx context.Context) error {
 	c := t.change
-	if c.Opened == 0 || c.Opened >= c.After || !t.spans.records(c) {
+	if c.Opened == 0 || c.Opened >= c.After || !hasSpan(c) {
 		return nil
 	}
 	current, _, err := inspect(ctx, t.origin, t.key())

@@ -11,13 +11,25 @@ import (
 	"github.com/kvd-io/kvd/server/internal/shared/rpcerr"
 )
 
+// oldestProtocol returns the oldest protocol version that a node speaks with a peer.
+//
+// kvd 0.2 and 0.3 both speak version 29, but a leader of 0.2 would not recognize this build's uploads. Such a node
+// states no format of log entries, and is not offered that version.
+func oldestProtocol(n, peer *kvdv1.Identity) uint32 {
+	const shared = 29
+	if peer.GetProtocol() == shared && peer.GetEntryFormat() == 0 {
+		return max(n.GetMinProtocol(), shared+1)
+	}
+	return n.GetMinProtocol()
+}
+
 // checkProtocol returns a status error unless two nodes have a protocol version in common.
 func checkProtocol(a, b *kvdv1.Identity) error {
 	name := func(n *kvdv1.Identity) string { return fmt.Sprintf("node %d", n.GetNodeId()) }
-	versions := func(n *kvdv1.Identity) compat.Range {
-		return compat.Range{Min: n.GetMinProtocol(), Max: n.GetProtocol()}
+	versions := func(n, peer *kvdv1.Identity) compat.Range {
+		return compat.Range{Min: oldestProtocol(n, peer), Max: n.GetProtocol()}
 	}
-	if err := compat.CheckProtocol(name(a), versions(a), name(b), versions(b)); err != nil {
+	if err := compat.CheckProtocol(name(a), versions(a, b), name(b), versions(b, a)); err != nil {
 		return rpcerr.New(kvdv1.ErrorDetail_REASON_PROTOCOL, "%v", err)
 	}
 	return nil
@@ -64,6 +76,7 @@ func (m *Manager) Hello(ctx context.Context, req *kvdv1.HelloRequest) (*kvdv1.He
 	from := req.GetFrom()
 	m.recordServerRequest(ctx, from)
 	resp := &kvdv1.HelloResponse{Self: m.Self(), Record: m.record(), Damaged: m.cfg.Life.Damage() != nil}
+	resp.Self.MinProtocol = oldestProtocol(resp.Self, from) // the caller checks the versions too
 	if resp.GetSelf().GetClusterId() != "" {
 		m.noteAddress(from, req.GetRecord())
 		if nodes, index := m.Nodes(); index > req.GetNodesIndex() {

@@ -25,12 +25,15 @@ func TestProtocolNegotiation(t *testing.T) {
 	own := compat.Protocol
 	for name, tc := range map[string]struct {
 		newest, oldest uint32
+		noEntryFormat  bool
 		upgrade        string // upgrade advice expected in the error; empty if compatible
 	}{
 		"same version":     {newest: own.Max, oldest: own.Min, upgrade: ""},
 		"compatible newer": {newest: own.Max + 7, oldest: own.Max, upgrade: ""},
 		"too new":          {newest: own.Max + 7, oldest: own.Max + 1, upgrade: "upgrade node 1"},
 		"too old":          {newest: own.Min - 1, oldest: 0, upgrade: "upgrade node 2"},
+		"kvd 0.3":          {newest: 29, oldest: 29, upgrade: ""},
+		"kvd 0.2":          {newest: 29, oldest: 29, noEntryFormat: true, upgrade: "upgrade node 2"},
 		"no version":       {newest: 0, oldest: 0, upgrade: "upgrade node 2"},
 	} {
 		run(t, name, func(t *testing.T, e *env) {
@@ -39,6 +42,9 @@ func TestProtocolNegotiation(t *testing.T) {
 			resp, err := other.Hello(t.Context(), &kvdv1.HelloRequest{})
 			require.NoError(t, err)
 			resp.Self.Protocol, resp.Self.MinProtocol = tc.newest, tc.oldest
+			if tc.noEntryFormat {
+				resp.Self.EntryFormat = 0
+			}
 			other.stop()
 			l, err := e.net.Listen("tcp", other.addr)
 			require.NoError(t, err)
@@ -46,6 +52,13 @@ func TestProtocolNegotiation(t *testing.T) {
 			kvdv1.RegisterPeerServer(server, fixedHello{resp: resp})
 			go func() { _ = server.Serve(l) }()
 			defer server.Stop()
+
+			// The other node decides by this answer whether it may start.
+			answer, err := n.Hello(t.Context(), &kvdv1.HelloRequest{From: resp.GetSelf()})
+			require.NoError(t, err)
+			offered := compat.Range{Min: answer.GetSelf().GetMinProtocol(), Max: answer.GetSelf().GetProtocol()}
+			err = compat.CheckProtocol("node 1", offered, "node 2", compat.Range{Min: tc.oldest, Max: tc.newest})
+			require.Equal(t, tc.upgrade == "", err == nil, "%v", err)
 
 			ended := n.openStream(resp.GetSelf())
 			err = n.CheckPeer(resp.GetSelf(), n.Self().GetIncarnation())

@@ -78,20 +78,6 @@ func (c *Client) Upgrade(ctx context.Context) error {
 	return nil
 }
 
-// AllUpgraded reports whether every server is known to apply this build's log entries. Unlike Upgrade, it works
-// on any node and records nothing, so a server may still return to an older version.
-func (c *Client) AllUpgraded(ctx context.Context) bool {
-	if c.EntryFormat() >= compat.EntryFormat {
-		return true
-	}
-	op, err := c.askServers(ctx)
-	if err != nil {
-		return false
-	}
-	_, found := c.Registry.unlistedServer(op)
-	return !found
-}
-
 // askServers returns an op that lists the servers which answer, or an error if one of them has an older format.
 func (c *Client) askServers(ctx context.Context) (*kvdv1.UpgradeOp, error) {
 	op := &kvdv1.UpgradeOp{}
