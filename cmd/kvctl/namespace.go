@@ -209,10 +209,6 @@ case, run kvctl flush first.`,
 				if !keepGrants {
 					var err error
 					removed, err = a.RemoveGrants(ctx, args[0], force)
-					if errors.Is(err, kvd.ErrIncompatible) {
-						return fmt.Errorf("%w; upgrade the nodes, or revoke the tokens that kvctl token ls shows "+
-							"for the namespace, or add --keep-grants", err)
-					}
 					if err != nil {
 						return err
 					}

@@ -80,7 +80,6 @@ type PutChunksRequest struct {
 	Chunks      []*PutChunksRequest_Chunk `protobuf:"bytes,2,rep,name=chunks,proto3" json:"chunks,omitempty"`
 	Data        []byte                    `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"` // The chunks, concatenated.
 	// If session_id is set, data is empty. The chunks are at lent_offset in the memory that this session has lent.
-	// The node must have set reads_lent in an earlier response.
 	SessionId  []byte `protobuf:"bytes,4,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	LentOffset uint64 `protobuf:"varint,5,opt,name=lent_offset,json=lentOffset,proto3" json:"lent_offset,omitempty"`
 	// Set only for the caller's own node: the bytes that the caller has put, on any nodes, since it last set this field.
@@ -169,7 +168,7 @@ type PutChunksResponse struct {
 	NearlyFull    bool                   `protobuf:"varint,4,opt,name=nearly_full,json=nearlyFull,proto3" json:"nearly_full,omitempty"`    // The client should prefer other nodes for a while, such as those that have just joined.
 	NoRoom        []uint32               `protobuf:"varint,5,rep,packed,name=no_room,json=noRoom,proto3" json:"no_room,omitempty"`         // The positions of the chunks that this node cannot keep, but another may.
 	Unread        bool                   `protobuf:"varint,6,opt,name=unread,proto3" json:"unread,omitempty"`                              // The node could not read the lent memory, and has stored nothing. Send the data instead.
-	ReadsLent     bool                   `protobuf:"varint,7,opt,name=reads_lent,json=readsLent,proto3" json:"reads_lent,omitempty"`       // The node understands session_id. An older node does not.
+	ReadsLent     bool                   `protobuf:"varint,7,opt,name=reads_lent,json=readsLent,proto3" json:"reads_lent,omitempty"`       // Always set, because clients of protocol 29 lend no memory without it.
 	WithinShare   bool                   `protobuf:"varint,8,opt,name=within_share,json=withinShare,proto3" json:"within_share,omitempty"` // The clients on the node's host put so little that the node can own all of it.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -2127,8 +2127,7 @@ type ListRequest struct {
 	Limit       uint32                 `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`                            // Zero means the server's default page size.
 	Consistency Consistency            `protobuf:"varint,6,opt,name=consistency,proto3,enum=kvd.v1.Consistency" json:"consistency,omitempty"`
 	// If set, keys that contain the delimiter after the prefix are grouped into common prefixes.
-	Delimiter []byte `protobuf:"bytes,8,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
-	// An older node ignores the following fields, so they only save the client work.
+	Delimiter     []byte `protobuf:"bytes,8,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	EndBefore     []byte `protobuf:"bytes,9,opt,name=end_before,json=endBefore,proto3" json:"end_before,omitempty"`              // Exclusive upper bound on keys and common prefixes; empty means none.
 	MaxValueSize  uint32 `protobuf:"varint,10,opt,name=max_value_size,json=maxValueSize,proto3" json:"max_value_size,omitempty"` // Unless zero, the node may include values of up to this many bytes.
 	unknownFields protoimpl.UnknownFields

@@ -1827,7 +1827,7 @@ type GetWriteIDsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In the order of the keys. An ID is empty if there is no object, or if kvd did not write the object.
 	WriteIds [][]byte `protobuf:"bytes,1,rep,name=write_ids,json=writeIds,proto3" json:"write_ids,omitempty"`
-	// The ID of each key's newest queued change, or an empty one. An older node omits the list.
+	// The ID of each key's newest queued change, or an empty one.
 	QueuedIds     [][]byte `protobuf:"bytes,2,rep,name=queued_ids,json=queuedIds,proto3" json:"queued_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

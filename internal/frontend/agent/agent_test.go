@@ -300,6 +300,7 @@ func TestBadRequestsAffectOnlyTheirConnection(t *testing.T) {
 
 	p := a.dial(t)
 	require.Equal(t, "IncompatibleError", p.call(opHello, `{"protocol": 99, "settings": []}`).Error.Class)
+	require.Equal(t, "IncompatibleError", p.call(opHello, `{"protocol": 6}`).Error.Class, "the package of kvd 0.2")
 	require.Equal(t, "UnknownNamespaceError", p.call(opHello, a.helloArgs(t, "misspelled", "client")).Error.Class)
 	p.send(opGet, "", "key")
 	_, err := p.Read(make([]byte, 1))

@@ -13,7 +13,7 @@ import (
 // that had one, each with only that grant. A token keeps its other grants, and is revoked if it has none.
 //
 // Unless force is set, RemoveGrants changes nothing and returns [kvd.ErrConflict] if [Client.DropNamespace]
-// would. It returns [kvd.ErrIncompatible] if there are such grants, but the nodes are too old to remove them.
+// would.
 func (a *Client) RemoveGrants(ctx context.Context, name string, force bool) ([]Token, error) {
 	ctx, cancel := a.withDeadline(ctx)
 	defer cancel()

@@ -22,8 +22,6 @@ type advice struct {
 	received    time.Time
 	nearlyFull  bool
 	withinShare bool
-	// borrower is the node's session if the node reads lent memory. After a restart, it may have another version.
-	borrower *session.Session
 }
 
 // Owners chooses the owners of a client's new chunks. It is safe for concurrent use.
@@ -82,8 +80,5 @@ func (o *Owners) adviceOf(n *session.Node) advice {
 
 func (o *Owners) noteResponse(n *session.Node, resp *kvdv1.PutChunksResponse) {
 	a := advice{received: time.Now(), nearlyFull: resp.GetNearlyFull(), withinShare: resp.GetWithinShare()}
-	if resp.GetReadsLent() {
-		a.borrower = n.Live()
-	}
 	o.advice.Store(n.ID, a)
 }

@@ -2,11 +2,15 @@ package chunk
 
 import (
 	"context"
+	"errors"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -42,7 +46,7 @@ func (o *Owners) transferLent(
 	ctx context.Context, b *putBatch, template *kvdv1.PutChunksRequest, remote *conn.Remote,
 ) (resp *kvdv1.PutChunksResponse, ok bool, err error) {
 	s := b.node.Live()
-	if b.bytes < minLentBytes || !s.CanLend() || o.adviceOf(b.node).borrower != s {
+	if b.bytes < minLentBytes || !s.CanLend() {
 		return nil, false, nil
 	}
 	buf := o.cluster.Loan.Get()
@@ -62,6 +66,10 @@ func (o *Owners) transferLent(
 		SessionId:    id,
 		LentOffset:   uint64(buf.Offset),
 	})
+	if err != nil && errors.Is(conn.FromRPC(remote.Addr, err), kvd.ErrInvalid) {
+		// The request is well-formed, unless the node expects the data in it.
+		err = status.Errorf(codes.Unimplemented, "chunks in lent memory: %s", status.Convert(err).Message())
+	}
 	return resp, !resp.GetUnread(), err
 }
 

@@ -4,9 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
@@ -14,8 +11,7 @@ import (
 
 // WriteHistory says what a cluster knows of the past writes under a prefix.
 type WriteHistory struct {
-	// Written means that the cluster has accepted a change in a directory with such keys. It is also
-	// true if the cluster runs a version that keeps no history.
+	// Written means that the cluster has accepted a change in a directory with such keys.
 	Written bool
 	// HasState means that the cluster keeps a state, and so knows what its predecessors have lost.
 	HasState bool
@@ -32,10 +28,6 @@ func (ns *Namespace) WriteHistory(ctx context.Context, prefix []byte) (WriteHist
 	_, shard := cluster.Namespace().HashKey(layout.WatermarkKey(ns.Info().ID))
 	err := cluster.CallLeader(ctx, op, shard, func(ctx context.Context, r *conn.Remote) error {
 		resp, err := r.Cluster.FindWritten(ctx, &kvdv1.FindWrittenRequest{NamespaceId: ns.Info().ID, Prefix: prefix})
-		if status.Code(err) == codes.Unimplemented {
-			history.Written = true
-			return nil
-		}
 		history = WriteHistory{Written: resp.GetFound(), HasState: resp.GetHasState()}
 		return err
 	})

@@ -20,9 +20,8 @@ import (
 // pages and read one page ahead, so a listing that stops early wastes little.
 //
 // Values of up to 1 KiB travel in the pages, because the node has already read them with their
-// keys. The client gets any value that a page lacks, as it must from an older node. A namespace
-// that evicts sends no values in pages, because its evictor must learn which values were really
-// used.
+// keys. The client gets any value that a page lacks. A namespace that evicts sends no values in
+// pages, because its evictor must learn which values were really used.
 
 const (
 	// listPageSize is the number of items in a page of a listing.

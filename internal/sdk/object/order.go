@@ -236,17 +236,16 @@ func (f *liveFinder) writeIDs(ctx context.Context, keys [][]byte) ([]keyWriteIDs
 			if err != nil {
 				return conn.Idempotent(conn.FromRPC(r.Addr, err))
 			}
-			if len(resp.GetWriteIds()) != len(batch) {
-				return fmt.Errorf("%w: %s has not answered for each key", kvd.ErrIncompatible, r.Addr)
+			queued := resp.GetQueuedIds()
+			if len(resp.GetWriteIds()) != len(batch) || len(queued) != len(batch) {
+				return fmt.Errorf("%w: %s has not answered for each key; upgrade it", kvd.ErrIncompatible, r.Addr)
 			}
-			queued := make([][]byte, len(batch))
-			copy(queued, resp.GetQueuedIds())
 			for i, stored := range resp.GetWriteIds() {
 				ids = append(ids, keyWriteIDs{stored: string(stored), queued: string(queued[i])})
 			}
 			return nil
 		})
-		// The previous version of a node does not answer for a namespace without a queue. A reader can also
+		// A node of protocol 29 does not answer for a namespace without a queue. A reader can also
 		// do without a quorum, and then has only the objects' times.
 		if errors.Is(err, kvd.ErrUnavailable) && !errors.Is(err, kvd.ErrOrigin) && !namespace.WritesBack {
 			return make([]keyWriteIDs, len(keys)), ctx.Err()

@@ -94,7 +94,7 @@ func TestNodesOnTheWritersHostReadLentMemory(t *testing.T) {
 		return countingConn{conn, &sent}, err
 	}
 	c := f.Dial()
-	f.putValues(c, "first", 64, 2<<10) // Each node's response says that it reads lent memory.
+	f.putValues(c, "first", 64, 2<<10) // This connects to each node.
 
 	const count, size = 6, layout.ChunkSize + 300<<10
 	sent.Store(0)
@@ -103,6 +103,10 @@ func TestNodesOnTheWritersHostReadLentMemory(t *testing.T) {
 	for _, e := range entries {
 		require.True(t, f.hits(string(e.Key), e.Value))
 	}
+
+	resp, err := kvdv1.NewEvictableClient(f.Conns[0]).PutChunks(f.ctx, &kvdv1.PutChunksRequest{NamespaceId: f.id})
+	require.NoError(t, err)
+	require.True(t, resp.GetReadsLent(), "the clients of kvd 0.3 check this")
 }
 
 func TestRequestsForLentMemoryAreChecked(t *testing.T) {
