@@ -51,10 +51,6 @@ has stopped.`,
 			return point.Unmount(cmd.Context(), mount.UnmountOptions{
 				Wait:     waits,
 				Progress: func(r filesystem.UploadReport) { reports.Do(func() { printUploads(out, r) }) },
-				CannotWait: func() {
-					fmt.Fprintln(out, "warning: an earlier version of kvd serves this mount, and cannot wait for its "+
-						"uploads; if it uses a cluster, run kvctl flush on its URL")
-				},
 			})
 		},
 	}

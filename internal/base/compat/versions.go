@@ -63,7 +63,7 @@ var (
 	// MountState covers the memory that one serving process of a mount passes to the next: its layout,
 	// its meaning, and the capabilities that were negotiated with the kernel.
 	MountState = Format{
-		Range:   Range{Min: 8, Max: 8},
+		Range:   Range{Min: 9, Max: 9},
 		IfOlder: "unmount it to upgrade",
 		IfNewer: "unmount it to downgrade",
 	}

@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/frontend/mount/filesystem"
 )
 
@@ -25,8 +26,6 @@ type UnmountOptions struct {
 	Wait bool
 	// Progress is called about once a second during the wait.
 	Progress func(filesystem.UploadReport)
-	// CannotWait is called instead if the mount is served by a version of kvd that has no such wait.
-	CannotWait func()
 }
 
 // Unmount removes the mount on p. It fails while programs use the mount, or if a writable one hangs. It removes the
@@ -91,15 +90,14 @@ func errNoReport(cause error) error {
 func awaitUploads(ctx context.Context, fd int, opts UnmountOptions) error {
 	for ctx.Err() == nil {
 		text, err := askMount(fd, filesystem.UploadsIoctl)
-		if errors.Is(err, unix.ENOTTY) {
-			opts.CannotWait()
-			return nil
-		}
 		var report filesystem.UploadReport
 		if err == nil {
 			err = json.Unmarshal([]byte(text), &report)
 		}
 		switch {
+		case errors.Is(err, unix.ENOTTY):
+			return fmt.Errorf("%w: its kvd cannot wait for uploads; if it used a cluster, run kvctl flush on its URL",
+				compat.ErrVersion)
 		case err != nil:
 			return errNoReport(err)
 		case report.InUse:

@@ -29,7 +29,7 @@ type record struct {
 	digest                       digest
 	flags                        recordFlags
 	nameLen                      uint16
-	readers                      uint32 // valid only with recordReaders; earlier builds have padding here
+	readers                      uint32
 }
 
 type recordFlags uint16
@@ -43,7 +43,6 @@ const (
 	recordHasMarker
 	recordDirty
 	recordStaleHandles
-	recordReaders
 )
 
 func (r *record) attr() attr {
@@ -212,7 +211,6 @@ func (t *inodeTable) saveLocked(n *inode) {
 	set(recordHasMarker, n.hasMarker)
 	set(recordDirty, t.dirty[n])
 	set(recordStaleHandles, n.hasStaleHandles())
-	set(recordReaders, n.readers > 0)
 	old := n.saved
 	n.saved = t.records.add(n.id, r, n.name)
 	t.records.remove(old)
@@ -243,12 +241,10 @@ func (t *inodeTable) restore(records *recordStore, baseID uint64) (lost []*inode
 			attr:      c.attr(),
 			digest:    c.digest,
 			lookups:   c.lookups,
+			readers:   c.readers,
 			unlinked:  c.flags&recordUnlinked != 0,
 			hasMarker: c.flags&recordHasMarker != 0,
 			saved:     ref,
-		}
-		if c.flags&recordReaders != 0 {
-			t.byID[id].readers = c.readers
 		}
 		if c.flags&recordStaleHandles != 0 {
 			t.byID[id].firstHandle = baseID // the record does not say which handles were stale
