@@ -21,10 +21,11 @@ import (
 // data of another generation. It takes over the tags from a copy instead, as described in package node.
 //
 // A client starts whichever kvd it finds. For example, a Go program that was built last year may start today's kvd
-// in the directory of last year's generation. That process is a guest, and keeps its data beside the directory's own.
+// in the directory of last year's generation. That process refuses to serve it.
 
-// homeData is the subdirectory with the data of the directory's own generation. A guest adds its format to the name.
-const homeData = "data"
+// DataName is the subdirectory of a cache with its node's data. kvd 0.3 also served the directories of other
+// generations, and added its format to this name there.
+const DataName = "data"
 
 // generation names the formats of this build's caches.
 var generation = fmt.Sprintf("%d.%d.%d", compat.DataDir.Max, compat.Protocol.Min, layout.Version)
@@ -43,18 +44,17 @@ var hashedGenerations = []struct {
 // servicePrefix starts the names of the caches of a [Store.Service], except in hashedGenerations.
 func servicePrefix(service string) string { return CachePrefix + ShortName(service) + "-" }
 
-// DataName returns the subdirectory in which this build keeps its data, if it serves the cache at path.
-func DataName(path string) string {
-	if strings.Contains(filepath.Base(path), "-"+generation+"-") {
-		return homeData
-	}
-	return fmt.Sprintf("%s-%d", homeData, compat.DataDir.Max)
+func isOwnGeneration(cache string) bool {
+	return strings.Contains(filepath.Base(cache), "-"+generation+"-")
 }
 
-// HasOtherData reports whether the cache at path also has the data of another generation.
-func HasOtherData(path string) bool {
-	isOther := func(data string) bool { return filepath.Base(data) != DataName(path) }
-	return slices.ContainsFunc(Entries(path, homeData), isOther)
+// CheckGeneration returns an error unless this build may serve the cache at path.
+func CheckGeneration(path string) error {
+	if isOwnGeneration(path) {
+		return nil
+	}
+	return fmt.Errorf("%w: this program was built with another version than the kvd that it has found; "+
+		"upgrade the older one, or put the program's own version of kvd beside it", compat.ErrVersion)
 }
 
 type dataDir struct {
@@ -62,25 +62,23 @@ type dataDir struct {
 	format uint32
 }
 
-// OtherGenerations returns the data directories whose tags belong in the cache of a service at path. They are those
-// of this host that other generations use, as far as this build can read them. The newest format comes first.
-func OtherGenerations(path, service string) []string {
-	own := filepath.Join(path, DataName(path))
+// OtherGenerations returns the data directories whose tags belong in this build's caches of a service. They are
+// those in root that other generations use on this host, as far as this build can read them. The newest format comes
+// first.
+func OtherGenerations(root, service string) []string {
 	var found []dataDir
 	add := func(cache string, format uint32) {
-		if !OnThisHost(cache) {
+		if isOwnGeneration(cache) || !OnThisHost(cache) {
 			return
 		}
-		for _, data := range Entries(cache, homeData) {
+		for _, data := range Entries(cache, DataName) {
 			d := dataDir{path: data, format: format}
-			_, _ = fmt.Sscanf(filepath.Base(data), homeData+"-%d", &d.format) // only a guest's name has one
-			isPeer := filepath.Base(data) == homeData && DataName(cache) == homeData && DataName(path) == homeData
-			if data != own && !isPeer && d.format <= compat.DataDir.Max {
+			_, _ = fmt.Sscanf(filepath.Base(data), DataName+"-%d", &d.format) // most names have none
+			if d.format <= compat.DataDir.Max {
 				found = append(found, d)
 			}
 		}
 	}
-	root := filepath.Dir(path)
 	prefix := servicePrefix(service)
 	for _, cache := range Entries(root, prefix) {
 		var format uint32

@@ -103,7 +103,7 @@ func ServeCache(ctx context.Context, path string) error {
 		unreadable: map[string]string{},
 	}
 	_, err = os.Stat(dataDir(dir))
-	c.empty = errors.Is(err, fs.ErrNotExist)
+	c.empty = errors.Is(err, fs.ErrNotExist) && localcache.CheckGeneration(path) == nil
 	c.used = !c.empty
 	go localcache.Serve(listener, c.receive)
 	var first *call
@@ -175,6 +175,9 @@ func (c *cache) receive(conn net.Conn) {
 
 // start starts the node.
 func (c *cache) start(ctx context.Context) (err error) {
+	if err := localcache.CheckGeneration(c.dir.Path); err != nil {
+		return err
+	}
 	c.sendHeartbeat()
 	c.record, _ = localcache.ReadRecord(c.dir.Entry("")) // the next update replaces one that cannot be read
 	c.disk, err = newDiskShare(c.dir)
@@ -319,7 +322,7 @@ func (c *cache) update(ctx context.Context) {
 		}
 	}
 	hasData := c.used && len(record.Cached) > 0
-	record.Untagged = len(c.history.Tags) == 0 && c.users.idle() && !localcache.HasOtherData(c.dir.Path)
+	record.Untagged = len(c.history.Tags) == 0 && c.users.idle()
 	c.empty = !hasData && record.Untagged
 	c.save(record)
 }
@@ -365,7 +368,7 @@ func (c *cache) status() localcache.Status {
 
 // removeIfEmpty removes the directory of a stopped cache that has no data.
 func (c *cache) removeIfEmpty() error {
-	if !c.empty || localcache.HasOtherData(c.dir.Path) {
+	if !c.empty {
 		return nil
 	}
 	return c.dir.Remove()

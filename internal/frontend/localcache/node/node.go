@@ -32,7 +32,7 @@ import (
 const chunksName = "chunks"
 
 // dataDir returns the subdirectory of a node's directory that has its namespaces, listings and tags.
-func dataDir(home *localcache.Dir) string { return home.Entry(localcache.DataName(home.Path)) }
+func dataDir(home *localcache.Dir) string { return home.Entry(localcache.DataName) }
 
 const (
 	// stopTimeout limits the shutdown of a node.

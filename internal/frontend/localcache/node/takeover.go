@@ -96,7 +96,7 @@ func (c *cache) takeOver(ctx context.Context, received *call) {
 		return // the ranks of a job share one
 	}
 	c.lastTakeover = time.Now()
-	for _, source := range localcache.OtherGenerations(c.dir.Path, received.request.Store.Service) {
+	for _, source := range localcache.OtherGenerations(filepath.Dir(c.dir.Path), received.request.Store.Service) {
 		state, err := readDirState(source)
 		digest := state.digest()
 		if digest == c.history.Sources[source] || digest == c.unreadable[source] {
