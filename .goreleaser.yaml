@@ -15,7 +15,7 @@ builds:
     env: ['CC={{ if eq .Arch "arm64" }}aarch64{{ else }}x86_64{{ end }}-linux-gnu-gcc']
     flags: [-trimpath, -buildvcs=false]
     tags: [pebblegozstd]
-    ldflags: ["-s -w -X main.version={{ .Version }} -X main.commit={{ .Env.COMMIT }}"]
+    ldflags: ["-s -w -X github.com/kvd-io/kvd/internal/base/buildinfo.commit={{ .Env.COMMIT }}"]
   - <<: *build
     id: kvctl
     binary: kvctl

@@ -4,9 +4,9 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 GO      ?= go
-VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
-COMMIT  ?= $(shell git rev-parse --short=12 HEAD 2>/dev/null || echo unknown)
-LDFLAGS  = -X main.version=$(VERSION) -X main.commit=$(COMMIT)
+VERSION := $(shell cat internal/base/buildinfo/VERSION)
+COMMIT  ?= $(shell git describe --always --abbrev=12 --dirty=.dirty --exclude='*' 2>/dev/null)
+LDFLAGS  = -X github.com/kvd-io/kvd/internal/base/buildinfo.commit=$(COMMIT)
 
 # kvd does not compress with zstd, but Pebble links a C library for it unless this tag selects the one
 # in Go. That library takes a minute to compile. A -tags flag replaces the one in GOFLAGS, so each
@@ -235,7 +235,7 @@ e2e: build ## test real processes: crashes, restarts, bad input
 e2e-smoke: build ## run the fast subset of e2e
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./test/e2e
 
-# with_baseline begins a command that finds the files of the newest released commit in $BASELINE.
+# with_baseline begins a command that finds the files of the previous version in $BASELINE.
 with_baseline = BASELINE=$$(test/framework/tools/release-tree.sh) && export BASELINE &&
 
 .PHONY: compat breaking test-upgrade
@@ -243,10 +243,10 @@ compat: ## check that no fixture has changed, and that no public name is gone wi
 	$(GO) test -vet=off ./internal/tools/compatcheck
 	$(GO) run ./internal/tools/compatcheck
 
-breaking: ## compare the protobuf definitions and the types in the Go API with those of the newest released commit
+breaking: ## compare the protobuf definitions and the types in the Go API with those of the previous version
 	@$(with_baseline) GO='$(GO)' test/framework/tools/breaking.sh
 
-test-upgrade: python-env-smoke ## upgrade a cluster from the newest released commit while a job with that commit's wheel runs
+test-upgrade: python-env-smoke ## upgrade a cluster from the previous version while a job with that version's wheel runs
 	@$(with_baseline) $(GOTEST) -tags $(TAGS),e2e,upgrade -count=1 -run '^TestUpgrade' $(TEST_FLAGS) \
 		./test/e2e -python $(VENV)/python
 	$(with_baseline) $(GO) -C "$$BASELINE" build -buildvcs=false -o $(CURDIR)/bin/baseline/ ./cmd/kvd
@@ -430,7 +430,7 @@ bin/bench:
 bench: ## measure and publish docs/performance.md, or only SECTIONS='store s3' (see bench/README.md)
 	@bench/publish.sh $(SECTIONS)
 
-bench-compare: build bin/bench ## compare the speed of the main calls with the newest released commit, or with COMPARE_WITH=COMMIT
+bench-compare: build bin/bench ## compare the speed of the main calls with the previous version, or with COMPARE_WITH=VERSION or a commit
 	tree=$$(test/framework/tools/release-tree.sh $(COMPARE_WITH)) && \
 		$(GO) -C "$$tree" build -buildvcs=false -o $(CURDIR)/bin/baseline/ ./cmd/kvd ./cmd/kvctl
 	bin/bench compare $(COMPARE_ARGS)
@@ -452,9 +452,10 @@ bench-smoke: build bin/bench ## run the benchmarks that need no Python, at small
 	bin/bench compare --baseline bin --rounds 1 --duration 50ms
 	unshare --mount bin/bench calls --scenarios go,mount-local,kvctl,s3-store --files many,checkpoint --many 2 --shards 2
 
-# A Debian version must start with a digit, which a commit hash may not.
-RELEASE_VERSION ?= $(if $(filter v%,$(VERSION)),$(VERSION:v%=%),0.0.0-g$(VERSION))
-IMAGE  ?= kvd:$(VERSION)
+# pip skips a wheel whose version is already installed, so the files of each commit get their own. Only
+# the release workflow passes the bare number. An image's tag cannot contain a plus sign.
+RELEASE_VERSION ?= $(VERSION)$(COMMIT:%=+g%)
+IMAGE  ?= kvd:$(subst +,_,$(RELEASE_VERSION))
 DOCKER ?= docker
 
 .PHONY: bin/NOTICES release image test-release test-deploy test-kubernetes test-slurm
@@ -467,7 +468,7 @@ release: bin/NOTICES ## build archives, packages, wheels and the chart in artifa
 		internal/tools/release.sh
 
 image: ## build the container image and tag it IMAGE
-	$(DOCKER) build -f deploy/Dockerfile --build-arg VERSION=$(VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .
+	$(DOCKER) build -f deploy/Dockerfile --build-arg COMMIT=$(COMMIT) -t $(IMAGE) .
 
 test-release: release ## check the files of a release, and run the arm64 programs under QEMU
 	@$(call with_programs,actionlint) actionlint

@@ -8,8 +8,7 @@ WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
-ARG VERSION=dev
-ARG COMMIT=unknown
+ARG COMMIT
 RUN make build bin/NOTICES
 
 FROM ${BINARIES} AS binaries

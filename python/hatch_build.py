@@ -14,6 +14,7 @@ PROGRAMS = ["kvd-agent", "kvd"]  # the second serves URLs if there is no cluster
 # These are the Makefile's flags, so that neither compiles again what the other has.
 GOFLAGS = "-trimpath -tags=pebblegozstd"
 REPOSITORY = Path(__file__).resolve().parent.parent
+BUILDINFO = "internal/base/buildinfo"
 GO = os.environ.get("GO", "go")
 
 
@@ -26,35 +27,27 @@ def check_tools() -> None:
         sys.exit("building kvd requires Go (https://go.dev/dl); installing a wheel does not")
 
 
-def build_version() -> tuple[str, str]:
-    """Return the version and the commit of `make release`, or else those that Go finds in git."""
-    if release := os.environ.get("RELEASE_VERSION"):
-        return release, os.environ.get("COMMIT", "unknown")
-    check_tools()
-    command = [GO, "run", "-trimpath", "-buildvcs=true", "./internal/tools/version"]
-    for_this_host = {**os.environ, "GOARCH": ""}
-    found = subprocess.run(command, cwd=REPOSITORY, env=for_this_host, stdout=subprocess.PIPE)
-    if found.returncode:  # git is missing, or refuses a clone that belongs to another user
-        return "dev", "unknown"
-    version, commit = found.stdout.decode().split()
-    return version, commit
-
-
-def python_version(version: str) -> str:
-    """Convert a version of `build_version` to Python's format (PEP 440), keeping their order."""
-    version = version.removeprefix("v")
-    if pseudo := re.fullmatch(r"(.+?)(-0\.|\.0\.|-)(\d{14})-(\w+)(\+dirty)?", version):
-        base, separator, time, commit, dirty = pseudo.groups()
-        after_prerelease = ".post0" if separator == ".0." else ""
-        return f"{base}{after_prerelease}.dev{time}+g{commit}{'.dirty' if dirty else ''}"
-    if not re.match(r"\d+\.", version):
-        return "0+" + version.replace("+", ".")
-    # What git describe adds to a tag becomes a local version.
-    return re.sub(r"-(?=\d+-g|g|dirty)", "+", version, count=1)
+def source_commit() -> str:
+    """Return the commit as the Makefile names it, or "" if git cannot tell."""
+    command = ["git", "describe", "--always", "--abbrev=12", "--dirty=.dirty", "--exclude=*"]
+    try:
+        found = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True)
+    except FileNotFoundError:
+        return ""
+    return found.stdout.strip()
 
 
 def package_version() -> str:
-    return python_version(build_version()[0])
+    """Return the version of `make release`, or else the version's number and the commit.
+
+    Without the commit, pip would take another commit of that number for the installed one.
+    """
+    if release := os.environ.get("RELEASE_VERSION"):
+        return release
+    check_tools()
+    number = (REPOSITORY / BUILDINFO / "VERSION").read_text().strip()
+    commit = source_commit()
+    return f"{number}+g{commit}" if commit else number
 
 
 def platform_tag(programs, goarch):
@@ -81,7 +74,7 @@ class AgentHook(BuildHookInterface):
         out = Path(self.root, "src/kvd") if editable else Path(self.scratch.name)
         notices = Path(self.scratch.name, "NOTICES")
         packages = [f"./cmd/{program}" for program in PROGRAMS]
-        ldflags = "-ldflags=-s -w -X main.version={} -X main.commit={}".format(*build_version())
+        ldflags = f"-ldflags=-s -w -X github.com/kvd-io/kvd/{BUILDINFO}.commit={source_commit()}"
         run(GO, "build", "-buildvcs=false", ldflags, "-o", out, *packages)
         notices.write_bytes(run("internal/tools/notices.sh", *packages))
         goarch = run(GO, "env", "GOARCH").decode().strip()

@@ -11,8 +11,6 @@ permissions:
 
 env:
   IMAGE: ghcr.io/${{ github.repository }}
-  # git describe could choose another tag of the commit, such as that of a release candidate.
-  MAKE_VERSION: ${{ github.ref_type == 'tag' && format('VERSION={0}', github.ref_name) || '' }}
 
 jobs:
   check:
@@ -38,7 +36,13 @@ jobs:
       - run: |
           sudo apt-get update
           sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross python3-venv
-      - run: make release ${MAKE_VERSION:+"$MAKE_VERSION"}
+      - name: Check that the tag is the version's number
+        if: github.ref_type == 'tag'
+        run: |
+          version=$(cat internal/base/buildinfo/VERSION)
+          test "$GITHUB_REF_NAME" = "v$version"
+          echo "RELEASE_VERSION=$version" >>"$GITHUB_ENV"
+      - run: make release
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with: { name: files, path: artifacts/release }
 
@@ -53,7 +57,7 @@ jobs:
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with: { fetch-depth: 0 }
-      - run: make image IMAGE=kvd:${{ matrix.arch }} ${MAKE_VERSION:+"$MAKE_VERSION"}
+      - run: make image IMAGE=kvd:${{ matrix.arch }}
       - run: docker save --output image-${{ matrix.arch }}.tar kvd:${{ matrix.arch }}
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with: { name: "image-${{ matrix.arch }}", path: "image-${{ matrix.arch }}.tar" }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/internal/base/parse"
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
@@ -144,7 +145,7 @@ func (s *settings) benchCluster(cmd *cobra.Command, f benchFlags, progress func(
 		return err
 	}
 	req := doctor.Requirements{RequireRDMA: s.rdma}
-	report := doctor.Inspect(version, devices, req)
+	report := doctor.Inspect(buildinfo.Build(), devices, req)
 	s.probeCluster(cmd.Context(), &report, benchProbeReads, req)
 	if err := report.AddBench(cmd.Context(), cfg, req); err != nil {
 		return err

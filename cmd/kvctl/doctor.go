@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/internal/sdk/core"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -74,7 +75,7 @@ func (s *settings) examineHost(cmd *cobra.Command, f doctorFlags, req doctor.Req
 	if err != nil {
 		return usagef("%w", err)
 	}
-	report := doctor.Inspect(version, devices, req)
+	report := doctor.Inspect(buildinfo.Build(), devices, req)
 	if !f.local {
 		s.probeCluster(cmd.Context(), &report, f.reads, req)
 	}

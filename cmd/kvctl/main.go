@@ -21,16 +21,11 @@ import (
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/admin"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-)
-
-// The Makefile sets these at link time.
-var (
-	version = "dev"
-	commit  = "unknown"
 )
 
 // Exit codes. Keep them in sync with the root command's help.
@@ -280,9 +275,9 @@ Exit codes:
 
 func (s *settings) printBuild(cmd *cobra.Command) error {
 	if s.output == "json" {
-		return printJSON(cmd.OutOrStdout(), map[string]string{"version": version, "commit": commit})
+		return printJSON(cmd.OutOrStdout(), map[string]string{"version": buildinfo.Version(), "commit": buildinfo.Commit()})
 	}
-	return cliflags.PrintVersion(cmd, version, commit)
+	return cliflags.PrintVersion(cmd)
 }
 
 // addRemedies makes cmd and its subcommands add remedies to their errors.

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 )
 
 func TestProgramListsAllCommands(t *testing.T) {
@@ -66,6 +67,6 @@ func TestVersionNeedsNoCredentials(t *testing.T) {
 		root.SetOut(&out)
 		root.SetArgs([]string{arg})
 		require.NoError(t, root.Execute(), arg)
-		require.Contains(t, out.String(), "kvctl dev\ncommit unknown\n", arg)
+		require.Contains(t, out.String(), "kvctl "+buildinfo.Version()+"\ncommit unknown\n", arg)
 	}
 }

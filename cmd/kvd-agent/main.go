@@ -11,13 +11,9 @@ import (
 	"github.com/kvd-io/kvd/internal/frontend/agent"
 )
 
-// Set by the linker.
-var version = buildinfo.NoVersion
-
 func main() {
 	if len(os.Args) == 2 && (os.Args[1] == "version" || os.Args[1] == "--version") {
-		built, _ := buildinfo.Complete(version, buildinfo.NoCommit)
-		fmt.Println("kvd-agent", built)
+		fmt.Printf("kvd-agent %s\ncommit %s\n", buildinfo.Version(), buildinfo.Commit())
 		return
 	}
 	os.Exit(agent.Main())

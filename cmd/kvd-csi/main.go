@@ -19,14 +19,9 @@ import (
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/mounter"
 	"github.com/kvd-io/kvd/cmd/kvd-csi/internal/plugin"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/internal/base/terminal"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-)
-
-// The Makefile sets these at link time.
-var (
-	version = "dev"
-	commit  = "unknown"
 )
 
 func main() {
@@ -52,7 +47,7 @@ privileged pods in the host's PID namespace. Mounts survive as long as one of th
 SIGTERM each waits for the other.`,
 		CompletionOptions: cobra.CompletionOptions{HiddenDefaultCmd: true},
 	}
-	cliflags.Configure(root, func(cmd *cobra.Command) error { return cliflags.PrintVersion(cmd, version, commit) })
+	cliflags.Configure(root, cliflags.PrintVersion)
 	dir := new(ipc.Dir)
 	root.PersistentFlags().StringVar((*string)(dir), "dir", "/run/kvd-csi",
 		"host directory that the plugin and the mounter share, with bidirectional mount propagation")
@@ -68,7 +63,7 @@ SIGTERM each waits for the other.`,
 }
 
 func newPlugin(dir *ipc.Dir, log *slog.Logger) *cobra.Command {
-	cfg := plugin.Config{Version: version, Logger: log}
+	cfg := plugin.Config{Version: buildinfo.Build(), Logger: log}
 	var endpoints []string
 	var credentials cliflags.Credentials
 	cfg.Cluster = func() (core.Config, error) {

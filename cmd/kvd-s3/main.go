@@ -18,9 +18,6 @@ import (
 	"github.com/kvd-io/kvd/internal/sdk/core"
 )
 
-// Set by the linker.
-var version, commit = "dev", "unknown"
-
 func main() {
 	if err := newRoot().Execute(); err != nil {
 		fmt.Fprintln(terminal.NewWriter(os.Stderr), "kvd-s3:", terminal.Message(err))
@@ -45,7 +42,7 @@ that token.`,
 		CompletionOptions: cobra.CompletionOptions{HiddenDefaultCmd: true},
 		RunE:              func(cmd *cobra.Command, _ []string) error { return s.serve(cmd.Context(), cmd.OutOrStdout()) },
 	}
-	cliflags.Configure(root, func(cmd *cobra.Command) error { return cliflags.PrintVersion(cmd, version, commit) })
+	cliflags.Configure(root, cliflags.PrintVersion)
 	s.addFlags(root.Flags())
 	root.AddCommand(newCredentials())
 	cliflags.UseParsers(root)

@@ -20,12 +20,6 @@ import (
 	"github.com/kvd-io/kvd/storage/engine"
 )
 
-// The Makefile sets these at link time.
-var (
-	version = "dev"
-	commit  = "unknown"
-)
-
 // Exit codes.
 const (
 	exitFailed  = 1 // any other error

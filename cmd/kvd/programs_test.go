@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 )
 
 func TestProgramListsAllCommands(t *testing.T) {
@@ -44,6 +45,6 @@ func TestVersionNeedsNoCredentials(t *testing.T) {
 		root.SetOut(&out)
 		root.SetArgs([]string{arg})
 		require.NoError(t, root.Execute(), arg)
-		require.Contains(t, out.String(), "kvd dev\ncommit unknown\n", arg)
+		require.Contains(t, out.String(), "kvd "+buildinfo.Version()+"\ncommit unknown\n", arg)
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/internal/ops/doctor"
 	"github.com/kvd-io/kvd/rdma"
 	"github.com/kvd-io/kvd/rdma/verbs"
@@ -58,7 +59,7 @@ func (s *startSettings) logRDMA(cfg server.Config, log *slog.Logger) {
 		log.Warn("not using the host's RDMA device, because the node has TLS and RDMA is not encrypted; " +
 			"to use it anyway, add --transports shm,verbs,tcp; to do without it, add --transports shm,tcp")
 	case slices.Contains(s.transports, "verbs"):
-		report := doctor.Inspect(version, s.verbs, doctor.Requirements{
+		report := doctor.Inspect(buildinfo.Build(), s.verbs, doctor.Requirements{
 			RequireRDMA:  cfg.RequireRDMA,
 			ArenaBytes:   cfg.Memory.Arena,
 			TrafficClass: &s.verbs.TrafficClass,

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/internal/base/logutil"
 	"github.com/kvd-io/kvd/internal/base/machine"
 	"github.com/kvd-io/kvd/internal/base/memory"
@@ -150,7 +151,8 @@ func (s *startSettings) run(ctx context.Context, fs *pflag.FlagSet) error {
 
 func (s *startSettings) config(log *slog.Logger) (server.Config, error) {
 	cfg := s.Config
-	cfg.Logger, cfg.Version = log, version
+	cfg.Logger = log
+	cfg.Version = buildinfo.Build()
 	// This precedes logEffective, so that a URL with credentials is rejected instead of logged.
 	stores, err := parseStores(s.stores, cloud.Messages{Log: logutil.RateLimited(log)})
 	if err != nil {

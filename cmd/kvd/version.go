@@ -6,15 +6,12 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvd-io/kvd/cmd/internal/cliflags"
-	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/rdma/verbs/ibv"
 	"github.com/kvd-io/kvd/storage/layout"
 )
 
-func init() { version, commit = buildinfo.Complete(version, commit) }
-
 func printVersion(cmd *cobra.Command) error {
-	if err := cliflags.PrintVersion(cmd, version, commit); err != nil {
+	if err := cliflags.PrintVersion(cmd); err != nil {
 		return err
 	}
 	_, err := fmt.Fprintf(cmd.OutOrStdout(), "memory layout %d\nverbs %s\n", layout.Version, verbsBuild())

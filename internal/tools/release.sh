@@ -2,7 +2,7 @@
 # Builds every file of a release in artifacts/release. `make release` sets the variables.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-: "${GO:?}" "${UV:?}" "${PYTHON:?}" "${RELEASE_VERSION:?}" "${COMMIT:?}"
+: "${GO:?}" "${UV:?}" "${PYTHON:?}" "${RELEASE_VERSION:?}" "${COMMIT?}"
 out=artifacts/release
 work=artifacts/release-work # must match .goreleaser.yaml
 

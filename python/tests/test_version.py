@@ -1,27 +1,59 @@
 """The version that a wheel gets from the build."""
 
 import runpy
+import shutil
+import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
 
+import pytest
+from packaging.specifiers import Specifier
 from packaging.version import Version
 
 
-def test_versions_keep_their_order():
+@pytest.fixture
+def package_version(tmp_path, monkeypatch):
+    """Return the build's function for a source tree of version 1.2.3 in tmp_path."""
+    monkeypatch.delenv("RELEASE_VERSION", raising=False)
+    monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))
+    (tmp_path / "go.mod").touch()
+    (tmp_path / "internal/base/buildinfo").mkdir(parents=True)
+    (tmp_path / "internal/base/buildinfo/VERSION").write_text("1.2.3\n")
+    (tmp_path / "python").mkdir()
+    script = shutil.copy(Path(__file__).parents[1] / "hatch_build.py", tmp_path / "python")
     hooks = {"hatchling.builders.hooks.plugin.interface": mock.Mock(BuildHookInterface=object)}
     with mock.patch.dict(sys.modules, hooks):  # only a build has hatchling
-        build = runpy.run_path(str(Path(__file__).parents[1] / "hatch_build.py"))
-    expected = {
-        "v0.0.0-20270105160400-3f2c92fbbd5d": "0.0.0.dev20270105160400+g3f2c92fbbd5d",
-        "dev": "0+dev",
-        "0.0.0-g3f2c92fb": "0.0.0+g3f2c92fb",
-        "v0.1.0-rc.1": "0.1.0rc1",
-        "v0.1.0-rc.1.0.20270106000000-abcdef": "0.1.0rc1.post0.dev20270106000000+gabcdef",
-        "v0.1.0": "0.1.0",
-        "v0.1.0+dirty": "0.1.0+dirty",
-        "v0.1.1-0.20270107000000-0123456789ab+dirty": "0.1.1.dev20270107000000+g0123456789ab.dirty",
-    }
-    versions = [Version(build["python_version"](version)) for version in expected]
-    assert list(map(str, versions)) == list(expected.values())
-    assert versions == sorted(versions)
+        return runpy.run_path(script)["package_version"]
+
+
+def test_commits_share_the_number_but_not_the_version(package_version, tmp_path):
+    def git(*args):
+        user = "-c", "user.name=test", "-c", "user.email=test@example.com"
+        return subprocess.check_output(["git", *user, *args], cwd=tmp_path, text=True).strip()
+
+    git("init", "--quiet")
+    git("add", "--all")
+    git("commit", "--message=first")
+    versions = [package_version()]
+    assert versions == [f"1.2.3+g{git('rev-parse', 'HEAD')[:12]}"]
+
+    git("tag", "--annotate", "--message=an earlier version", "v1.0.0")
+    assert package_version() == versions[0]
+    (tmp_path / "go.mod").write_text("changed")
+    versions.append(package_version())
+    git("commit", "--all", "--message=second")
+    versions.append(package_version())
+    assert len(set(map(Version, versions))) == 3
+    assert all(version in Specifier("==1.2.3") for version in versions)
+
+
+def test_source_without_history_has_the_number(package_version, monkeypatch):
+    assert package_version() == "1.2.3"
+    monkeypatch.setattr("subprocess.run", mock.Mock(side_effect=FileNotFoundError("git")))
+    assert package_version() == "1.2.3"
+
+
+def test_release_names_the_version(package_version, monkeypatch):
+    monkeypatch.setenv("RELEASE_VERSION", "1.2.3+gabc")
+    assert package_version() == "1.2.3+gabc"

@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	"github.com/kvd-io/kvd/test/framework/testutil"
 )
@@ -148,10 +149,14 @@ func TestConfigPrecedence(t *testing.T) {
 func TestVersion(t *testing.T) {
 	r := command{bin: kvdBin, args: []string{"version"}}.run(t)
 	require.Zero(t, r.code)
-	for _, want := range []string{"kvd e2e\n", "commit 0123456789ab\n", "go1.", "memory layout ", "verbs "} {
+	version := buildinfo.Version() + "\ncommit 0123456789ab\n"
+	for _, want := range []string{"kvd " + version, "go1.", "memory layout ", "verbs "} {
 		require.Contains(t, r.stdout, want)
 	}
-	require.Contains(t, kvctl(t, nil, "--version").stdout, "e2e")
+	require.Contains(t, kvctl(t, nil, "--version").stdout, "kvctl "+version)
+
+	// Health and status compare what the nodes report, so that must differ between two commits.
+	require.Contains(t, sharedNodes(t).kvctl(t, "status", "-o", "json").stdout, buildinfo.Version()+"+g0123456789ab")
 }
 
 // TestStopWhileStarting checks that SIGTERM cleanly stops a node that is waiting for its peers.

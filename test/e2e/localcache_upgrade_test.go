@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strconv"
@@ -18,20 +17,12 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/test/framework/s3test"
-	"github.com/kvd-io/kvd/test/framework/testenv"
 )
 
-// installReleases builds each released commit, and returns the paths of their kvctl, oldest first.
+// installReleases builds each earlier version, and returns the paths of their kvctl, oldest first.
 func installReleases(t *testing.T) (installed []string) {
-	list, err := os.ReadFile(filepath.Join(moduleRoot, ".ci/releases"))
-	require.NoError(t, err)
-	for _, commit := range regexp.MustCompile(`(?m)^[0-9a-f]{40}`).FindAllString(string(list), -1) {
-		extract := exec.Command(filepath.Join(moduleRoot, "test/framework/tools/release-tree.sh"), commit)
-		extract.Env = testenv.Original()
-		extract.Stderr = t.Output()
-		tree, err := extract.Output()
-		require.NoError(t, err)
-		installed = append(installed, buildRelease(t, strings.TrimSpace(string(tree)), "").kvctl)
+	for _, version := range earlierVersions(t) {
+		installed = append(installed, buildRelease(t, releaseTree(t, version), "").kvctl)
 	}
 	return installed
 }

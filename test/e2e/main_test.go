@@ -71,8 +71,8 @@ func build(dir string) error {
 	if err := os.Chmod(dir, 0o755); err != nil {
 		return err
 	}
-	args := []string{"build", "-buildvcs=false", "-ldflags", "-X main.version=e2e -X main.commit=0123456789ab", "-o", dir +
-		string(filepath.Separator)}
+	ldflags := "-X " + module + "/internal/base/buildinfo.commit=0123456789ab"
+	args := []string{"build", "-buildvcs=false", "-ldflags", ldflags, "-o", dir + string(filepath.Separator)}
 	if os.Getenv("KVD_E2E_RACE") == "1" {
 		args = append(args, "-race")
 	}

@@ -26,18 +26,14 @@ import (
 	"github.com/kvd-io/kvd/test/framework/testenv"
 )
 
-// TestUpgradeOfStoredData kills a cluster of each released commit while it is writing, and checks that this
+// TestUpgradeOfStoredData kills a cluster of each earlier version while it is writing, and checks that this
 // build opens its data directories, its backup and its state.
 func TestUpgradeOfStoredData(t *testing.T) {
 	fillSource, err := filepath.Abs("testdata/fill/main.go")
 	require.NoError(t, err)
-	for line := range strings.Lines(read(t, filepath.Join(moduleRoot, ".ci/releases"))) {
-		if strings.HasPrefix(line, "#") {
-			continue
-		}
-		commit := strings.Fields(line)[0]
-		t.Run(commit[:8], func(t *testing.T) {
-			tree := releaseTree(t, commit)
+	for _, version := range earlierVersions(t) {
+		t.Run(version, func(t *testing.T) {
+			tree := releaseTree(t, version)
 			old := buildRelease(t, tree, "")
 			fill := filepath.Join(tempDir(t), "fill")
 			runBuildTool(t, tree, "go", "build", "-ldflags=-s", "-o", fill, fillSource)
@@ -51,8 +47,21 @@ func TestUpgradeOfStoredData(t *testing.T) {
 	}
 }
 
-func releaseTree(t *testing.T, commit string) string {
-	cmd := exec.Command(filepath.Join(moduleRoot, "test/framework/tools/release-tree.sh"), commit)
+// earlierVersions returns the numbers in .ci/releases, oldest first.
+func earlierVersions(t *testing.T) []string {
+	var versions []string
+	for line := range strings.Lines(read(t, filepath.Join(moduleRoot, ".ci/releases"))) {
+		if !strings.HasPrefix(line, "#") {
+			versions = append(versions, strings.Fields(line)[0])
+		}
+	}
+	require.NotEmpty(t, versions)
+	return versions
+}
+
+// releaseTree returns a directory with the source of a version, such as "0.2.0".
+func releaseTree(t *testing.T, version string) string {
+	cmd := exec.Command(filepath.Join(moduleRoot, "test/framework/tools/release-tree.sh"), version)
 	cmd.Env = testenv.Original()
 	cmd.Stderr = os.Stderr
 	tree, err := cmd.Output()

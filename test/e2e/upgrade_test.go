@@ -55,7 +55,8 @@ func buildRelease(t *testing.T, tree, ldflags string) release {
 
 // buildNext links this tree as a release that has the given protocol versions.
 func buildNext(t *testing.T, protocol compat.Range) release {
-	r := buildRelease(t, moduleRoot, "-X main.version=next -X "+module+"/internal/base/compat.protocol="+protocol.Encode())
+	const set = " -X " + module + "/internal/base/"
+	r := buildRelease(t, moduleRoot, set+"buildinfo.commit=next"+set+"compat.protocol="+protocol.Encode())
 	r.protocol = protocol
 	return r
 }
@@ -63,7 +64,7 @@ func buildNext(t *testing.T, protocol compat.Range) release {
 func TestUpgrade(t *testing.T) {
 	tree := os.Getenv("BASELINE")
 	require.NotEmpty(t, tree, "run make test-upgrade")
-	old := buildRelease(t, tree, "-X main.version=baseline")
+	old := buildRelease(t, tree, "")
 	packages := tempDir(t)
 	runBuildTool(t, tree, *pythonFlag, "-m", "uv", "pip", "install", "--no-deps", "--target", packages, "./python")
 

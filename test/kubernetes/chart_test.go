@@ -73,6 +73,8 @@ func TestChartOptions(t *testing.T) {
 
 	sh.run(t, "helm package deploy/helm/kvd --version 1.2.3 --app-version 1.2.3")
 	require.Contains(t, sh.run(t, "helm template kvd kvd-1.2.3.tgz"), `image: "ghcr.io/kvd-io/kvd:1.2.3"`)
+	sh.run(t, "helm package deploy/helm/kvd --version 1.2.3+gabc --app-version 1.2.3+gabc")
+	require.Contains(t, sh.run(t, "helm template kvd kvd-1.2.3+gabc.tgz"), `image: "ghcr.io/kvd-io/kvd:1.2.3_gabc"`)
 
 	managed := sh.run(t, template+"--set certManager.issuerRef.name=ca")
 	require.Contains(t, managed, "secretName: kvd-tls")

@@ -40,8 +40,9 @@ func anchors(t *testing.T, file string) []string {
 	return names
 }
 
-// TestLinks checks that links within the repository lead to files and headings that exist.
-func TestLinks(t *testing.T) {
+// markdownFiles returns the paths of the repository's documents.
+func markdownFiles(t *testing.T) []string {
+	var files []string
 	err := filepath.WalkDir("../..", func(file string, entry fs.DirEntry, err error) error {
 		if err != nil {
 			return err
@@ -49,9 +50,19 @@ func TestLinks(t *testing.T) {
 		if entry.IsDir() && slices.Contains([]string{".git", ".venv", "artifacts"}, entry.Name()) {
 			return fs.SkipDir
 		}
-		if filepath.Ext(file) != ".md" {
-			return nil
+		if filepath.Ext(file) == ".md" {
+			files = append(files, file)
 		}
+		return nil
+	})
+	require.NoError(t, err)
+	require.NotEmpty(t, files)
+	return files
+}
+
+// TestLinks checks that links within the repository lead to files and headings that exist.
+func TestLinks(t *testing.T) {
+	for _, file := range markdownFiles(t) {
 		for _, link := range markdownLink.FindAllStringSubmatch(readProse(t, file), -1) {
 			path, anchor, _ := strings.Cut(link[1], "#")
 			target := file
@@ -68,9 +79,7 @@ func TestLinks(t *testing.T) {
 				assert.Contains(t, anchors(t, target), anchor, "link in %s to %s", file, path)
 			}
 		}
-		return nil
-	})
-	require.NoError(t, err)
+	}
 }
 
 // PyPI shows the package's README apart from the repository, where a relative link leads nowhere.

@@ -17,6 +17,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 	"github.com/kvd-io/kvd/internal/ops/devcluster"
 	_ "github.com/kvd-io/kvd/test/framework/testenv"
 )
@@ -129,6 +130,21 @@ func TestWheels(t *testing.T) {
 		require.NoError(t, err)
 		require.Len(t, notices, 1)
 	}
+}
+
+// TestVersion checks that the files and their programs have the version's number.
+func TestVersion(t *testing.T) {
+	number := buildinfo.Version()
+	dir := unpack(t, amd64)
+	for _, program := range []string{"kvd", "kvctl", "kvd-s3"} {
+		require.Contains(t, run(t, filepath.Join(dir, program), "version"), program+" "+number+"\n")
+	}
+	// Debian and Python spell a release candidate in their own ways.
+	number, _, _ = strings.Cut(number, "-")
+	deb := run(t, "dpkg-deb", "--field", file(t, "*_amd64.deb"), "Version")
+	require.True(t, strings.HasPrefix(deb, number), "the package has the version %s", deb)
+	require.FileExists(t, file(t, "kvd_cache-%s*_x86_64.whl", number))
+	require.FileExists(t, file(t, "kvd-%s*.tgz", number))
 }
 
 // TestArm64 runs a cluster of arm64 nodes under QEMU, with clients of both architectures.

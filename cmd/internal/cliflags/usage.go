@@ -9,6 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/kvd-io/kvd/internal/base/buildinfo"
 )
 
 // UsageError marks an error caused by invalid user input.
@@ -115,8 +117,8 @@ func Configure(root *cobra.Command, printVersion func(*cobra.Command) error) {
 }
 
 // PrintVersion prints the lines with which each program's version begins.
-func PrintVersion(cmd *cobra.Command, version, commit string) error {
+func PrintVersion(cmd *cobra.Command) error {
 	_, err := fmt.Fprintf(cmd.OutOrStdout(), "%s %s\ncommit %s\n%s %s/%s\n",
-		cmd.Root().Name(), version, commit, runtime.Version(), runtime.GOOS, runtime.GOARCH)
+		cmd.Root().Name(), buildinfo.Version(), buildinfo.Commit(), runtime.Version(), runtime.GOOS, runtime.GOARCH)
 	return err
 }

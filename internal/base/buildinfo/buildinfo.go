@@ -1,60 +1,75 @@
-// Package buildinfo tells a program its version if the linker has not, as after go install.
+// Package buildinfo tells a program which version of kvd it is.
+//
+// The file VERSION is the only source of the version's number. The Makefile and the Python package
+// read it too. The number is part of the source and not taken from a tag, so that a build of any
+// commit has it, however that build was made.
 package buildinfo
 
 import (
 	"cmp"
+	_ "embed"
 	"regexp"
 	"runtime/debug"
+	"strings"
 )
 
-// The values that a program has for its version and its commit unless the linker sets them.
-const (
-	NoVersion = "dev"
-	NoCommit  = "unknown"
-)
+//go:embed VERSION
+var number string
+
+// commit is set by the linker in builds that turn off -buildvcs.
+var commit string
 
 // commitDigits is the length of a commit's hash in a pseudo-version.
 const commitDigits = 12
 
-// pseudoVersion matches the end of a version such as v0.0.0-20270105160400-3f2c92fbbd5d.
+// pseudoVersion matches the end of a version such as v0.0.0-20270105160400-0123456789ab.
 var pseudoVersion = regexp.MustCompile(`\d{14}-([0-9a-f]{12})$`)
 
-// Complete replaces [NoVersion] and [NoCommit] with what Go has recorded in the program, if anything.
-func Complete(version, commit string) (string, string) {
-	info, ok := debug.ReadBuildInfo()
-	if !ok {
-		return version, commit
+// Version returns the version's number, such as "0.4.0". Many commits share a number, so use [Build]
+// to tell builds apart.
+func Version() string { return strings.TrimSpace(number) }
+
+// Commit returns the commit that was built, or "unknown". It ends in ".dirty" if the source had
+// uncommitted changes.
+func Commit() string { return cmp.Or(knownCommit(), "unknown") }
+
+// Build returns the number together with the commit, if that is known, as in "0.4.0+g0123456789ab".
+// Nodes report it, so that a rolling upgrade between two commits of one version is visible.
+func Build() string {
+	if c := knownCommit(); c != "" {
+		return Version() + "+g" + c
 	}
-	builtVersion, builtCommit := describe(info)
-	if version == NoVersion {
-		version = builtVersion
-	}
-	if commit == NoCommit {
-		commit = builtCommit
-	}
-	return version, commit
+	return Version()
 }
 
-func describe(info *debug.BuildInfo) (version, commit string) {
-	if info.Main.Version != "(devel)" {
-		version = info.Main.Version
+func knownCommit() string {
+	if commit != "" {
+		return commit
 	}
+	info, ok := debug.ReadBuildInfo()
+	if !ok {
+		return ""
+	}
+	return recordedCommit(info)
+}
+
+// recordedCommit returns the commit that Go has recorded in a program, or "" if there is none.
+func recordedCommit(info *debug.BuildInfo) string {
+	var hash, dirty string
 	// A module that was downloaded has no settings about its repository.
-	if match := pseudoVersion.FindStringSubmatch(version); match != nil {
-		commit = match[1]
+	if match := pseudoVersion.FindStringSubmatch(info.Main.Version); match != nil {
+		hash = match[1]
 	}
-	var dirty string
 	for _, setting := range info.Settings {
 		switch {
 		case setting.Key == "vcs.revision":
-			commit = setting.Value[:min(len(setting.Value), commitDigits)]
+			hash = setting.Value[:min(len(setting.Value), commitDigits)]
 		case setting.Key == "vcs.modified" && setting.Value == "true":
-			dirty = "+dirty"
+			dirty = ".dirty"
 		}
 	}
-	// Go gives no version to a module that is not at the root of its repository, such as kvd-s3's module.
-	if version == "" && commit != "" {
-		version = commit + dirty
+	if hash == "" {
+		return ""
 	}
-	return cmp.Or(version, NoVersion), cmp.Or(commit, NoCommit)
+	return hash + dirty
 }

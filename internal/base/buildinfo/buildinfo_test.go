@@ -7,30 +7,41 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestDescribe(t *testing.T) {
-	const commit = "3f2c92fbbd5d"
-	const pseudo = "v0.1.1-0.20270105160400-" + commit
-	modified := []debug.BuildSetting{
-		{Key: "vcs.revision", Value: commit + "64f6113396c6583309f5f992c8d5"},
-		{Key: "vcs.modified", Value: "true"},
-	}
+func TestRecordedCommit(t *testing.T) {
+	const hash = "0123456789ab"
+	const pseudo = "v0.1.1-0.20270105160400-" + hash
+	revision := debug.BuildSetting{Key: "vcs.revision", Value: hash + "cdef0123456789abcdef01234567"}
+	clean := []debug.BuildSetting{revision, {Key: "vcs.modified", Value: "false"}}
+	modified := []debug.BuildSetting{revision, {Key: "vcs.modified", Value: "true"}}
 	for name, c := range map[string]struct {
-		module          string
-		settings        []debug.BuildSetting
-		version, commit string
+		module   string
+		settings []debug.BuildSetting
+		want     string
 	}{
-		"downloaded commit": {module: pseudo, version: pseudo, commit: commit},
-		"downloaded tag":    {module: "v0.1.0", version: "v0.1.0", commit: NoCommit},
-		"clone":             {module: pseudo + "+dirty", settings: modified, version: pseudo + "+dirty", commit: commit},
-		"nested module":     {module: "(devel)", settings: modified, version: commit + "+dirty", commit: commit},
-		"archive":           {module: "(devel)", version: NoVersion, commit: NoCommit},
+		"downloaded commit": {module: pseudo, want: hash},
+		"downloaded tag":    {module: "v0.1.0", want: ""},
+		"changed clone":     {module: pseudo + "+dirty", settings: modified, want: hash + ".dirty"},
+		"nested module":     {module: "(devel)", settings: clean, want: hash},
+		"no commit yet":     {module: "(devel)", settings: modified[1:], want: ""},
+		"archive":           {module: "(devel)", want: ""},
 	} {
-		version, commit := describe(&debug.BuildInfo{Main: debug.Module{Version: c.module}, Settings: c.settings})
-		require.Equal(t, []string{c.version, c.commit}, []string{version, commit}, name)
+		info := &debug.BuildInfo{Main: debug.Module{Version: c.module}, Settings: c.settings}
+		require.Equal(t, c.want, recordedCommit(info), name)
 	}
 }
 
-func TestCompleteKeepsWhatTheLinkerHasSet(t *testing.T) {
-	version, commit := Complete("1.2.3", "abc")
-	require.Equal(t, []string{"1.2.3", "abc"}, []string{version, commit})
+func TestBuildWithoutACommitHasTheNumber(t *testing.T) {
+	require.Regexp(t, `^\d+\.\d+\.\d+(-rc\.\d+)?$`, Version())
+	require.Equal(t, Version(), Build())
+	require.Equal(t, "unknown", Commit())
+}
+
+func TestBuildTellsCommitsApart(t *testing.T) {
+	t.Cleanup(func() { commit = "" })
+	number := Version()
+	for _, commit = range []string{"0123456789ab", "0123456789ab.dirty", "ba9876543210"} {
+		require.Equal(t, number, Version())
+		require.Equal(t, commit, Commit())
+		require.Equal(t, number+"+g"+commit, Build())
+	}
 }

@@ -44,12 +44,12 @@ func TestCheckHistory(t *testing.T) {
 	git("init")
 	first := commit(map[string]string{released: "1"})
 	second := commit(map[string]string{releasesFile: "# comment\n" + first + "\n"})
-	both := first + "\n" + second + "\n"
+	both := "0.1.0 " + first + "\n0.2.0 " + second + "\n"
 	commit(map[string]string{releasesFile: both, later: "2"})
 	require.Empty(t, problems())
 
 	require.NoError(t, os.Remove(later))
-	commit(map[string]string{releasesFile: second + "\n", released: "changed"})
+	commit(map[string]string{releasesFile: "0.2.0 " + second + "\n", released: "changed"})
 	commit(map[string]string{"unrelated": ""})
 	found := problems()
 	require.Len(t, found, 3)
@@ -59,6 +59,11 @@ func TestCheckHistory(t *testing.T) {
 
 	commit(map[string]string{releasesFile: both, released: "1", later: "2"})
 	require.Empty(t, problems())
+
+	writeFiles(t, ".", map[string]string{releasesFile: "0.1.0 " + first + "\n0.3.0 " + second + "\n"})
+	found = problems()
+	require.Len(t, found, 1, "a commit must keep its number")
+	require.Contains(t, found[0], "0.2.0 "+second)
 }
 
 func TestPublicNames(t *testing.T) {

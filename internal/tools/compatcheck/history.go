@@ -12,8 +12,28 @@ const (
 	fixturesDir  = "test/framework/fixtures/testdata"
 )
 
-// readReleases returns the released commits, oldest first.
-func readReleases() ([]string, error) {
+// A release is a line of [releasesFile], or another commit whose promises must be kept.
+type release struct {
+	number string // such as "0.1.0", or empty
+	commit string
+}
+
+func (r release) String() string {
+	if r.number == "" {
+		return fmt.Sprintf("commit %.8s", r.commit)
+	}
+	return "version " + r.number
+}
+
+// isIn reports whether a list has the release's commit, and under the same number if it has one.
+func (r release) isIn(releases []release) bool {
+	return slices.ContainsFunc(releases, func(other release) bool {
+		return other.commit == r.commit && (r.number == "" || other.number == r.number)
+	})
+}
+
+// readReleases returns the earlier versions, oldest first.
+func readReleases() ([]release, error) {
 	text, err := os.ReadFile(releasesFile)
 	if err != nil {
 		return nil, err
@@ -22,22 +42,29 @@ func readReleases() ([]string, error) {
 	if len(releases) == 0 {
 		return nil, fmt.Errorf("%s lists no commit", releasesFile)
 	}
-	for _, commit := range releases {
-		if _, err := output("git", "merge-base", "--is-ancestor", commit, "HEAD"); err != nil {
+	for _, r := range releases {
+		if _, err := output("git", "merge-base", "--is-ancestor", r.commit, "HEAD"); err != nil {
 			return nil, fmt.Errorf("%s lists %s, which is not in the history; if this clone is shallow, "+
-				"run git fetch --unshallow", releasesFile, commit)
+				"run git fetch --unshallow", releasesFile, r.commit)
 		}
 	}
 	return releases, nil
 }
 
-func parseReleases(text string) []string {
-	var commits []string
+// parseReleases also accepts a commit without a number, which the file's history contains.
+func parseReleases(text string) []release {
+	var releases []release
 	for line := range strings.Lines(text) {
-		commit, _, _ := strings.Cut(line, "#")
-		commits = append(commits, strings.Fields(commit)...)
+		line, _, _ = strings.Cut(line, "#")
+		switch fields := strings.Fields(line); len(fields) {
+		case 0:
+		case 1:
+			releases = append(releases, release{commit: fields[0]})
+		default:
+			releases = append(releases, release{number: fields[0], commit: fields[1]})
+		}
 	}
-	return commits
+	return releases
 }
 
 // mergeBase returns the commit of the main branch that the changes under test start from, or "" if
@@ -54,16 +81,16 @@ func mergeBase() string {
 }
 
 // checkHistory reports the released commits and the fixtures that the working tree has lost.
-func checkHistory(releases []string) ([]string, error) {
+func checkHistory(releases []release) ([]string, error) {
 	unlisted, err := checkReleases(releases)
 	if err != nil {
 		return nil, err
 	}
-	changed, err := checkFixtures(releases[0])
+	changed, err := checkFixtures(releases[0].commit)
 	return append(unlisted, changed...), err
 }
 
-func checkReleases(releases []string) ([]string, error) {
+func checkReleases(releases []release) ([]string, error) {
 	changes, err := output("git", "log", "--full-history", "--diff-filter=AM", "--format=%H", "--", releasesFile)
 	if err != nil {
 		return nil, err
@@ -75,10 +102,11 @@ func checkReleases(releases []string) ([]string, error) {
 		if err != nil {
 			return nil, err
 		}
-		for _, commit := range parseReleases(text) {
-			if !slices.Contains(known, commit) {
-				known = append(known, commit)
-				problems = append(problems, fmt.Sprintf("%s no longer lists %s; restore that line", releasesFile, commit))
+		for _, r := range parseReleases(text) {
+			if !r.isIn(known) {
+				known = append(known, r)
+				line := strings.TrimSpace(r.number + " " + r.commit)
+				problems = append(problems, fmt.Sprintf("%s no longer lists %s; restore that line", releasesFile, line))
 			}
 		}
 	}

@@ -39,16 +39,15 @@ func check() ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	commits := releases
-	if base := mergeBase(); base != "" && !slices.Contains(releases, base) {
-		commits = append(commits, base)
+	if base := (release{commit: mergeBase()}); base.commit != "" && !base.isIn(releases) {
+		releases = append(releases, base)
 	}
-	missing, err := checkNames(commits)
+	missing, err := checkNames(releases)
 	return append(problems, missing...), err
 }
 
-// checkNames reports the public names of the commits that are gone without an upgrade step.
-func checkNames(commits []string) ([]string, error) {
+// checkNames reports the public names of the releases that are gone without an upgrade step.
+func checkNames(releases []release) ([]string, error) {
 	page, err := os.ReadFile(upgradePage)
 	if err != nil {
 		return nil, err
@@ -64,14 +63,14 @@ func checkNames(commits []string) ([]string, error) {
 	}
 	var problems []string
 	reported := map[name]bool{}
-	for _, commit := range commits {
-		tree, err := output("test/framework/tools/release-tree.sh", commit)
+	for _, r := range releases {
+		tree, err := output("test/framework/tools/release-tree.sh", r.commit)
 		if err != nil {
 			return nil, err
 		}
 		old, err := publicNames(tree, libraries)
 		if err != nil {
-			return nil, fmt.Errorf("commit %.8s: %w", commit, err)
+			return nil, fmt.Errorf("%v: %w", r, err)
 		}
 		for _, n := range removed(old, current) {
 			if reported[n] || slices.ContainsFunc(steps, n.isIn) {
@@ -79,8 +78,8 @@ func checkNames(commits []string) ([]string, error) {
 			}
 			reported[n] = true
 			problems = append(problems, fmt.Sprintf(
-				"%v of commit %.8s is gone; restore it, or add an item with the words %q under %q in %s",
-				n, commit, n.words(), upgradeHeading, upgradePage))
+				"%v of %v is gone; restore it, or add an item with the words %q under %q in %s",
+				n, r, n.words(), upgradeHeading, upgradePage))
 		}
 	}
 	return problems, nil

@@ -22,7 +22,7 @@ labels:
 
 {{/* Only a released chart has an appVersion, and so an image of its own. */}}
 {{- define "kvd.image" -}}
-{{ .Values.image | default (print "ghcr.io/kvd-io/kvd:" .Chart.AppVersion) | quote }}
+{{ .Values.image | default (print "ghcr.io/kvd-io/kvd:" (replace "+" "_" .Chart.AppVersion)) | quote }}
 {{- end }}
 
 {{/* The name of the servers' service. All nodes are verified under it, because the address of a cache
