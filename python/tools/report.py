@@ -269,8 +269,8 @@ def render_headline(bars, hosts):
     cores, settings = hosts["machine"]["cores"], hosts["settings"]
     return (
         f"![{description}](docs/performance/headline.svg)\n\n"
-        f"**None of this used RDMA.** All systems and clients shared one machine with {cores} "
-        f"cores.\nThe epochs ran on {settings['hosts']} simulated hosts, "
+        "**None of this used RDMA.** In each comparison, all systems and clients shared a virtual "
+        f"machine with {cores} cores.\nThe epochs ran on {settings['hosts']} simulated hosts, "
         f"with links of {settings['rate']} Mbit/s and an emulated bucket."
     )
 
