@@ -61,6 +61,13 @@
 // Completing the upload would publish half a file. If a part were replaced, a late request could
 // restore the old one.
 //
+// Streaming every file to a temporary object would make each checkpoint wait for a copy, and cost
+// double in a versioned bucket. Reconsider this if buckets come to return unfinished parts, or to
+// complete an upload under another key.
+//
+// A version that included the write ID would tell two writes of the same bytes apart, but S3
+// neither lists metadata nor has a condition on it.
+//
 // After another host has changed a large log, a mount's open descriptors of that log can only
 // append. Comparing the whole log would download it each time, and failing the writer would let
 // tail -f stop a job. Reconsider this if buckets come to support appends.

@@ -1,4 +1,8 @@
-"""Keeps a job's windows in the cache, and notices a job that needs smaller ones."""
+"""Keeps a job's windows in the cache, and notices a job that needs smaller ones.
+
+The user chooses the window's size. If kvd derived it from the size of the cache, the order of the
+samples, and so every checkpoint, would depend on the cluster.
+"""
 
 from __future__ import annotations
 

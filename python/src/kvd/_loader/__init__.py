@@ -39,6 +39,8 @@ These alternatives were rejected:
   samples forever. If it continued that epoch, a look at one batch would lose the batch.
 - A warning about unread padding would correct no metric, and an error at the end of the pass would
   end a job after an epoch's work.
+- If the loader packed or bucketed samples in a buffer, the buffer's contents would be state that
+  depends on the ranks and workers.
 - Shuffling a mixture's indices would let a small dataset repeat samples before it had used all.
   Drawing each sample's dataset would make a resumed job replay the draws.
 - If datasets were recognized by their contents, one that has grown would count as new. Looking

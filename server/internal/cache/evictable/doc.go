@@ -70,4 +70,8 @@
 // one batch. Block reports, as in HDFS, would make an owner read its drives, because their index
 // has no keys. Releases in the Raft log would grow without bound for an absent owner. Without any
 // releases, a replaced value would keep its room for hours.
+//
+// Checksums cannot take the place of nonces, because a writer can forge XXH3, and SHA-256 costs
+// more than the transfer. If a leader waited until an owner is known to be dead, readers would
+// stall for 30 seconds to save values that take less time to compute.
 package evictable
