@@ -100,6 +100,7 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 	}
 	var rows []*outcome
 	var errs []error
+	var repeats []string
 	all := len(f.workloads()) * len(f.transports())
 	for i := 0; i < all && ctx.Err() == nil; i++ {
 		one := *f
@@ -115,6 +116,9 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 			fmt.Fprintf(out, "repeating the %s workload for %v, because it exercised too little\n", one.workload, one.length)
 			o, err = once(&one)
 		}
+		if one.length != f.length {
+			repeats = append(repeats, fmt.Sprintf("%s over %s, seed %d, for up to %v", one.workload, one.transport, one.seed, one.length))
+		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("%s over %s, seed %d: %w", one.workload, one.transport, one.seed, err))
 		}
@@ -124,6 +128,10 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 	}
 	if len(rows) > 1 {
 		fmt.Fprintln(out, summaryTable(rows))
+	}
+	// The table has only the last attempt of each run. .ci/run copies these lines to its report.
+	for _, repeat := range repeats {
+		fmt.Fprintln(out, "repeated for lack of coverage:", repeat)
 	}
 	if ctx.Err() != nil && len(rows) < all {
 		errs = append(errs, fmt.Errorf("%w: interrupted after %d of %d runs", verdictError{check.Broken}, len(rows), all))

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"strings"
 	"testing"
 	"time"
 
@@ -64,6 +65,8 @@ func TestSuiteRepeatsOnlyRunsThatLackCoverage(t *testing.T) {
 			})
 			require.Len(t, c.runs, runs)
 			require.Contains(t, out.String(), c.printed)
+			_, afterTable, _ := strings.Cut(out.String(), "VERDICT")
+			require.Equal(t, runs > 1, strings.Contains(afterTable, "repeated for lack of coverage: register over shm"))
 			if c.verdict == check.Pass {
 				require.NoError(t, err)
 			} else {
