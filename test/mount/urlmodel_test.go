@@ -28,13 +28,20 @@ import (
 )
 
 // TestURLModel runs package urlmodel with sessions that are in turn a mount, a Python program and kvctl.
+// A fault in how these interact shows on only a fraction of the seeds, so one seed would hide it.
 func TestURLModel(t *testing.T) {
-	testutil.Slow(t)
+	first := testutil.Seed(t)
+	for seed := first; seed < first+3; seed++ {
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) { runURLModel(t, seed) })
+	}
+}
+
+func runURLModel(t *testing.T, seed uint64) {
 	c := ownCluster(t, 1)
 	require.NoError(t, os.Remove(c.origin+"/README"))
 	t.Setenv("KVD_ENDPOINTS", c.Endpoints()[0])
 	newHost(t)
-	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache
+	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache and the agent
 	opened := 0
 	open := func(ctx context.Context, cfg core.Config) (urlmodel.Session, error) {
 		sdk, err := urlmodel.OpenSDK(ctx, cfg)
@@ -53,7 +60,7 @@ func TestURLModel(t *testing.T) {
 		}
 	}
 	urlmodel.Run(t, urlmodel.Config{
-		Seed:      testutil.Seed(t),
+		Seed:      seed,
 		Steps:     150,
 		Bucket:    dirBucket{t, c.origin},
 		URL:       "file://" + c.origin + "/",
@@ -326,8 +333,8 @@ type pythonSession struct {
 }
 
 func newPythonSession(t *testing.T, sdk urlmodel.Session, cfg core.Config) pythonSession {
-	cmd := exec.Command(python, "testdata/session.py", cfg.Namespace, fmt.Sprint(cfg.Writable))
-	cmd.Env = append(os.Environ(), "KVD_TOKEN="+cfg.Token)
+	cmd := exec.Command("python3", "testdata/session.py", cfg.Namespace, fmt.Sprint(cfg.Writable))
+	cmd.Env = append(os.Environ(), "KVD_TOKEN="+cfg.Token, "PYTHONPATH=../../python/src")
 	cmd.Stderr = os.Stderr
 	requests, err := cmd.StdinPipe()
 	require.NoError(t, err)
