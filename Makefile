@@ -344,12 +344,11 @@ python-smoke: python-env-core ## lint all Python code, and test the package exce
 	$(VENV)/ruff check && $(VENV)/ruff format --check
 	cd python && $(VENV)/pytest --numprocesses 2 --dist worksteal --ignore tests/ml $(PYTEST_FLAGS)
 
-training-smoke: python-env-smoke ## check the package's types, and run the tutorial, boto3 against kvd-s3 and beside kvd, and a two-rank job under accelerate (needs root)
+training-smoke: python-env-test ## check the package's types, and run boto3 against kvd-s3 and a quick selection of test-python (needs root)
 	cd python && $(VENV)/mypy
 	cd python && $(VENV)/pytest 's3clients/test_clients.py::test_boto3[sidecar-http]'
 	cd python && $(VENV)/pytest 's3clients/test_faults.py::test_same_as_boto3[local-errors]'
-	cd python && $(VENV)/pytest 'tests/ml/test_tutorial.py::test_tutorial[bucket]' \
-		tests/ml/test_frameworks.py::test_accelerate tests/ml/test_{devices,dcp,checkpoints}.py
+	cd python && $(VENV)/pytest --numprocesses 2 --dist worksteal --durations 5 @tests/ml/quick.txt $(PYTEST_FLAGS)
 
 test-python: python-env-test ## test the Python package with PyTorch, the training frameworks and libraries that use fsspec
 	cd python && $(VENV)/mypy

@@ -43,7 +43,7 @@ def train_classifier_in_windows(*args):
     train_classifier(*args, window=WINDOW)
 
 
-def train_classifier(client, index, directory, kill_step, window=None):
+def train_classifier(tag, client, index, directory, kill_step, window=None):
     class Classifier(torch.nn.Linear):
         def forward(self, pixels, labels, ids):
             loss = torch.nn.functional.cross_entropy(super().forward(pixels.flatten(1)), labels)
@@ -61,7 +61,7 @@ def train_classifier(client, index, directory, kill_step, window=None):
         disable_tqdm=True,
     )
     torch.manual_seed(0)
-    dataset = kvd.torch.TarDataset(client, "", decode, index=index, revision=sys.argv[1])
+    dataset = kvd.torch.TarDataset(client, "", decode, index=index, revision=tag)
     model = Classifier(64, 2)
     model.register_buffer("padding", torch.rand(1 << 19))  # kvd stores files above 1 MiB in pieces
     if window:
@@ -73,6 +73,9 @@ def train_classifier(client, index, directory, kill_step, window=None):
     trainer.train(resume_from_checkpoint=any(directory.glob("checkpoint-*")))
 
 
+def main(model, data, index, directory, kill_step):
+    globals()[f"train_{model}"](model, kvd.Client(data), index, Path(directory), int(kill_step))
+
+
 if __name__ == "__main__":
-    model, data, index, directory, kill_step = sys.argv[1:]
-    globals()[f"train_{model}"](kvd.Client(data), index, Path(directory), int(kill_step))
+    main(*sys.argv[1:])

@@ -34,6 +34,7 @@ MAX_WAIT = 6
 QUORUM_LOSS_SECONDS = 60
 SERVERS = "server1", "server2", "server3"
 CACHES = "cache1", "cache2"
+FLAGS = "--transports=tcp", "--memory=1GiB", "--prefault=false"
 FAULTY_DRIVES = "kvd_cache_disk_faulty_drives"
 
 
@@ -50,6 +51,15 @@ class Encoder:
         text = f"This sentence is about the number {key}."
         tokens = self._tokenizer(text, padding="max_length", max_length=TOKENS, return_tensors="pt")
         return self._model(**tokens).last_hidden_state[0]
+
+
+class RandomEncoder:
+    """Has features of the same size as those of `Encoder`, and needs no download."""
+
+    width = 384
+
+    def __call__(self, key):
+        return torch.rand(TOKENS, self.width, generator=torch.Generator().manual_seed(int(key)))
 
 
 class Step(NamedTuple):
@@ -179,37 +189,34 @@ def fill(drive):
 
 
 def inject_faults(nodes, drive, progress):
-    try:
-        progress.await_first_step()
-        for _ in range(3):  # to fill the cache
-            with progress.during("none"):
-                pass
-        for name, signum in zip(CACHES, (signal.SIGTERM, signal.SIGKILL), strict=True):
-            with progress.during(f"{signum.name} of a cache node"):
-                nodes.stop(name, signum)
-            with progress.during(f"restart after {signum.name}"):
-                start_node(nodes, name, drive)
-                nodes.await_node(name)
-        with progress.during("silent cache node"):
-            nodes.pause("cache1")
-        with progress.during("end of the silence"):
-            nodes.resume("cache1")
-        with progress.during("full drive"):
-            assert not nodes.metric("cache2", FAULTY_DRIVES)
-            fill(drive)
-            eventually(lambda: nodes.metric("cache2", FAULTY_DRIVES))
-        with progress.during("no quorum"):
-            for name in SERVERS[1:]:
-                nodes.stop(name, signal.SIGKILL)
-            time.sleep(QUORUM_LOSS_SECONDS)
-            for name in SERVERS[1:]:
-                start_node(nodes, name, drive)
-            for name in SERVERS:
-                nodes.await_node(name)
-        with progress.during("recovered"):
+    progress.await_first_step()
+    for _ in range(3):  # to fill the cache
+        with progress.during("none"):
             pass
-    finally:
-        progress.is_finished.value = True
+    for name, signum in zip(CACHES, (signal.SIGTERM, signal.SIGKILL), strict=True):
+        with progress.during(f"{signum.name} of a cache node"):
+            nodes.stop(name, signum)
+        with progress.during(f"restart after {signum.name}"):
+            start_node(nodes, name, drive)
+            nodes.await_node(name)
+    with progress.during("silent cache node"):
+        nodes.pause("cache1")
+    with progress.during("end of the silence"):
+        nodes.resume("cache1")
+    with progress.during("full drive"):
+        assert not nodes.metric("cache2", FAULTY_DRIVES)
+        fill(drive)
+        eventually(lambda: nodes.metric("cache2", FAULTY_DRIVES))
+    with progress.during("no quorum"):
+        for name in SERVERS[1:]:
+            nodes.stop(name, signal.SIGKILL)
+        time.sleep(QUORUM_LOSS_SECONDS)
+        for name in SERVERS[1:]:
+            start_node(nodes, name, drive)
+        for name in SERVERS:
+            nodes.await_node(name)
+    with progress.during("recovered"):
+        pass
 
 
 def start_node(nodes, name, drive):
@@ -227,35 +234,65 @@ def summarize(steps):
     return "\n".join(lines)
 
 
+def run_job(nodes, encoder, keys_per_call, inject):
+    """Train while `inject(progress)` runs, and check the weights.
+
+    Returns:
+        The steps of all ranks, and how many keys each fault has made them bypass.
+    """
+    for name in SERVERS + CACHES:
+        nodes.await_node(name)
+    nodes.kvctl("namespace", "create", "features", "--evict", f"--storage-quota={QUOTA}")
+    options = nodes.grant("job", "features:read,write")
+    progress = Progress()
+
+    def finish(_=None):
+        progress.is_finished.value = True
+
+    with ThreadPoolExecutor(1) as thread:
+        faults = thread.submit(inject, progress)
+        faults.add_done_callback(finish)
+        try:
+            ranks = run_ranks(RANKS, train_with_kvd, encoder, options, progress, keys_per_call)
+        finally:
+            finish()
+    steps = [step for _, steps_of_rank, _ in ranks for step in steps_of_rank]
+    bypassed = sum((counts for _, _, counts in ranks), collections.Counter())
+    print(summarize(steps), bypassed)
+    faults.result()
+    want = run_ranks(RANKS, train_without_kvd, encoder, progress.steps.value)
+    assert [weights for weights, _, _ in ranks] == want
+    return steps, bypassed
+
+
+def test_job_survives_the_loss_of_a_cache_node(tmp_path):
+    def kill_a_node(progress):
+        progress.await_first_step()
+        with progress.during("none"):
+            pass
+        with progress.during("SIGKILL of a cache node"):
+            nodes.stop(CACHES[0], signal.SIGKILL)
+
+    with SecureCluster(tmp_path, SERVERS + CACHES, *FLAGS, "--shards=2") as nodes:
+        for name in SERVERS + CACHES:
+            nodes.start(name)
+        _, bypassed = run_job(nodes, RandomEncoder(), BATCH, kill_a_node)
+    assert not bypassed
+
+
 @pytest.mark.timeout(480)
 @pytest.mark.parametrize("keys_per_call", [1, BATCH])
 def test_job_is_never_worse_off_than_without_a_cache(tmp_path, drive, keys_per_call):
     encoder = Encoder()
-    progress = Progress()
-    flags = "--transports=tcp", "--memory=1GiB", "--prefault=false"
-    with SecureCluster(tmp_path, SERVERS + CACHES, *flags) as nodes:
+    with SecureCluster(tmp_path, SERVERS + CACHES, *FLAGS) as nodes:
         for name in SERVERS + CACHES:
             start_node(nodes, name, drive)
-        for name in SERVERS + CACHES:
-            nodes.await_node(name)
-        nodes.kvctl("namespace", "create", "features", "--evict", f"--storage-quota={QUOTA}")
-        options = nodes.grant("job", "features:read,write")
-        with ThreadPoolExecutor(1) as thread:
-            faults = thread.submit(inject_faults, nodes, drive, progress)
-            try:
-                ranks = run_ranks(RANKS, train_with_kvd, encoder, options, progress, keys_per_call)
-            finally:
-                progress.is_finished.value = True
-        steps = [step for _, steps_of_rank, _ in ranks for step in steps_of_rank]
-        bypassed = sum((counts for _, _, counts in ranks), collections.Counter())
-        print(summarize(steps), bypassed)
-        faults.result()
+        inject = functools.partial(inject_faults, nodes, drive)
+        steps, bypassed = run_job(nodes, encoder, keys_per_call, inject)
         namespaces = json.loads(nodes.kvctl("namespace", "ls", "-o", "json"))
 
     (usage,) = (each["usage"] for each in namespaces if each["name"] == "features")
     print(usage)
-    want = run_ranks(RANKS, train_without_kvd, encoder, progress.steps.value)
-    assert [weights for weights, _, _ in ranks] == want
     assert max(step.wait for step in steps) <= MAX_WAIT
 
     # A key that was computed without asking the cluster is neither a hit nor a miss.

@@ -1,6 +1,7 @@
 """Fine-tunes distilgpt2 on Parquet and compressed JSON Lines, through a kill and a new mixture.
 
-Another run packs its documents as the guide does. It downloads the model from the Hugging Face Hub.
+Another run packs its documents as the guide does. Both download the model from the Hugging Face
+Hub. A short run with a tiny model needs no download.
 """
 
 import json
@@ -168,6 +169,22 @@ def test_distilgpt2_resumes_with_other_ranks_and_weights(pretrained, origin, key
     [final_loss] = run_ranks(1, evaluate_without_kvd, pretrained, tmp_path / "job/checkpoint-9")
     assert losses == pytest.approx([final_loss] * 2, rel=1e-5)
     assert final_loss < loss
+
+
+def test_a_tiny_model_resumes_on_other_ranks(origin, key, tmp_path):
+    write_corpus(origin / key)
+    texts = [row["text"] for row in rows([*WEB, *CODE])]
+    tokenizer = transformers.GPT2Tokenizer().train_new_from_iterator(texts, 300)
+    tokenizer.save_pretrained(tmp_path / "model")
+    config = transformers.GPT2Config(vocab_size=len(tokenizer), n_embd=8, n_layer=1, n_head=1)
+    GPT2LMHeadModel(config).save_pretrained(tmp_path / "model")
+
+    job = tmp_path / "job", tmp_path / "model", origin / key, [2, 1], 6
+    killed, _ = run_job(2, fine_tune, *job, kill_step=5)
+    resumed, _ = run_job(1, fine_tune, *job, kill_step=None)
+    assert killed[SAVE_STEPS:] == resumed[:2]
+    samples = flatten(killed[:SAVE_STEPS] + resumed)
+    assert len(set(samples)) == len(samples) == 6 * STEP_SIZE
 
 
 def fine_tune_packed(directory, pretrained, corpus, kill_step):
