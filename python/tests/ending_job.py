@@ -10,13 +10,13 @@ import os
 import sys
 import threading
 
-import kvd
-
 NEW = "new checkpoint\n" * 100
 kept = []
 
 
 def open_with_client(url):
+    import kvd
+
     return kvd.Client(url, writable=True).open("model", "wb")
 
 
@@ -32,10 +32,17 @@ def open_with_fsspec(url):
     return fsspec.open(f"kvd://{url}/model", "w", writable=url)
 
 
+def open_with_cache(url):
+    import fsspec
+
+    return fsspec.open(f"simplecache::kvd://{url}/model", "wb", kvd={"writable": url})
+
+
 OPENERS = {
     "Client.open": open_with_client,
     "fs.open": open_with_file_system,
     "fsspec.open": open_with_fsspec,
+    "simplecache": open_with_cache,
 }
 
 
@@ -178,17 +185,33 @@ def in_rank():
     torch.multiprocessing.spawn(save)
 
 
-PROCESSES = {
-    "main": save,
-    "thread": in_late_thread,
-    "thread of a fork": lambda: in_child("fork", in_late_thread),
-    "spawn": lambda: in_child("spawn"),
-    "forkserver": lambda: in_child("forkserver"),
-    "os.fork": in_plain_fork,
-    "pool": in_pool,
-    "executor": in_executor,
-}
-LIBRARY_PROCESSES = {"joblib": in_joblib, "loader": in_loader, "rank": in_rank}
+def importing_kvd(start):
+    def import_and_start():
+        import kvd  # noqa: F401
+
+        start()
+
+    return import_and_start
+
+
+def kinds(others, workers):
+    """Return the kinds of process. Only workers also run below a main process that lacks kvd."""
+    with_kvd = {name: importing_kvd(start) for name, start in (others | workers).items()}
+    return with_kvd | {f"{name}, main lacks kvd": start for name, start in workers.items()}
+
+
+PROCESSES = kinds(
+    {
+        "main": save,
+        "thread": in_late_thread,
+        "thread of a fork": lambda: in_child("fork", in_late_thread),
+        "spawn": lambda: in_child("spawn"),
+        "forkserver": lambda: in_child("forkserver"),
+        "os.fork": in_plain_fork,
+    },
+    workers={"pool": in_pool, "executor": in_executor},
+)
+LIBRARY_PROCESSES = kinds({"rank": in_rank}, workers={"joblib": in_joblib, "loader": in_loader})
 
 if __name__ == "__main__":
     (PROCESSES | LIBRARY_PROCESSES)[sys.argv[4]]()

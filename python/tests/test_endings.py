@@ -70,3 +70,17 @@ def check(s3, key, opener, ending, process, bucket):
 )
 def test_ending(writable_s3, key, opener, ending, process, bucket):
     check(writable_s3, key, opener, ending, process, bucket)
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_ending_behind_a_cache(writable_s3, key, ending):
+    check(writable_s3, key, "simplecache", ending, "main", "working")
+
+
+@pytest.mark.parametrize("process", [name for name in PROCESSES if "lacks kvd" in name])
+@pytest.mark.parametrize(
+    ("ending", "bucket"),
+    [("leave_open", "working"), ("close", "slow"), ("close", "denying")],
+)
+def test_ending_below_a_process_that_lacks_kvd(writable_s3, key, process, ending, bucket):
+    check(writable_s3, key, "Client.open", ending, process, bucket)

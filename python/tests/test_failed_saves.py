@@ -3,6 +3,7 @@
 import contextlib
 import gc
 import io
+import os
 import pickle
 import queue
 import subprocess
@@ -107,6 +108,66 @@ def test_exception_in_open_files_behind_a_cache(fs, path):
     assert fs.cat(path) == OLD
 
 
+@pytest.fixture
+def cached(fs, tmp_path):
+    return fsspec.filesystem("simplecache", fs=fs, cache_storage=str(tmp_path))
+
+
+def test_open_files_behind_a_cache_stores_no_fragment(fs, path, monkeypatch):
+    sizes = []
+    commit = kvd.Writer._commit
+    monkeypatch.setattr(kvd.Writer, "_commit", lambda f: (sizes.append(f.tell()), commit(f)))
+    with fsspec.open_files([f"simplecache::kvd://{path}"], "wb") as (file,):
+        file.write(b"new")
+    assert (sizes, fs.cat(path)) == ([3], b"new")
+
+
+def test_transaction_behind_a_cache(fs, cached, path):
+    with pytest.raises(ZeroDivisionError), cached.transaction:
+        cached.pipe(path, b"new")
+        raise ZeroDivisionError
+    assert cached.cat(path) == OLD
+    fs.flush(path)
+
+    with pytest.raises(SystemExit), cached.transaction:
+        cached.pipe(path, b"new")
+        sys.exit(0)
+    assert_lost(fs, path, "SystemExit")
+
+    with cached.transaction:
+        cached.pipe(path, b"new")
+        assert fs.cat(path) == OLD
+    assert fs.cat(path) == b"new"
+
+
+def test_abandoned_file_behind_a_cache_spares_the_next(fs, cached, path):
+    file = cached.open(path, "wb")
+    file.write(b"long fragment")
+    file = cached.open(path, "wb")
+    file.write(b"new")
+    file.close()
+    assert fs.cat(path) == cached.cat(path) == b"new"
+
+
+def test_pickled_file_behind_a_cache(fs, cached, path):
+    file = cached.open(path, "wb")
+    file.write(b"first, ")
+    file = pickle.loads(pickle.dumps(file))
+    file.write(b"second")
+    file.close()
+    assert fs.cat(path) == b"first, second"
+
+
+def test_cache_of_another_file_system(key, tmp_path):
+    memory = fsspec.filesystem("memory")
+    cached = fsspec.filesystem("simplecache", fs=memory, cache_storage=str(tmp_path))
+    with cached.transaction:
+        cached.pipe(f"/{key}/a", b"a")
+    with fsspec.open_files([f"simplecache::memory://{key}/b"], "wb") as (file,):
+        file.write(b"b")
+    assert memory.cat([f"/{key}/a", f"/{key}/b"]) == {f"/{key}/a": b"a", f"/{key}/b": b"b"}
+
+
 def test_close_in_finally(fs, path, client, key, data):
     compressed = fs.open(path, "wb", compression="gzip")
     for file in (
@@ -154,6 +215,12 @@ OPENERS = {
     "compressed text": lambda fs, path: fs.open(path, "w", compression="gzip"),
     "fsspec.open": lambda fs, path: fsspec.open(f"kvd://{path}", "w").open(),
     "BufferedWriter": lambda fs, path: io.BufferedWriter(fs.open(path, "wb")),
+    "simplecache": lambda fs, path: fsspec.open(f"simplecache::kvd://{path}", "wb").open(),
+    "filecache": lambda fs, path: fsspec.open(f"filecache::kvd://{path}", "w").open(),
+    "blockcache": lambda fs, path: fsspec.open(f"blockcache::kvd://{path}", "wb").open(),
+    "cache of a directory": lambda fs, path: fsspec.filesystem(
+        "simplecache", fs=fsspec.filesystem("dir", path="default", fs=fs)
+    ).open(path.removeprefix("default/"), "wb"),
 }
 
 
@@ -444,7 +511,7 @@ def test_new_file_whose_finalizer_never_runs(fs, path, holder):
 @pytest.mark.parametrize(
     "ending", ["pass", "try: [][0]\n    except IndexError: file.close()"], ids=["none", "handler"]
 )
-def test_loss_fails_the_task_if_the_main_process_lacks_kvd(fs, path, workers, ending):
+def test_loss_fails_a_main_process_that_lacks_kvd(fs, path, workers, ending):
     script = f"""
 import concurrent.futures, multiprocessing, fsspec
 def save(path):
@@ -457,8 +524,57 @@ with {workers} as workers:
 """
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert (result.returncode, result.stdout) == (1, "continued\n"), result.stderr
-    assert "InvalidError" in result.stderr
+    assert "the process fails: discarded" in result.stderr
     assert fs.cat(path) == OLD
+
+
+WORKERS_THAT_IMPORT_KVD = """
+import concurrent.futures, multiprocessing, multiprocessing.util, os, sys
+context = multiprocessing.get_context("fork")
+kept = []
+def begin(*_):
+    import kvd
+    kept.append(kvd.Client().open(sys.argv[1], "wb"))
+    kept[-1].write(b"new")
+    os.write(1, b"%s " % kvd._agent.saves._ledger._shared_path().encode())
+    return ["twice"] * 2
+def end():
+    kept.pop().close()
+def executor(**options):
+    return concurrent.futures.ProcessPoolExecutor(1, context, **options)
+def end_at_exit():
+    multiprocessing.util.Finalize(None, end, exitpriority=0)
+def nested():
+    import kvd
+    executor().submit(begin).result()
+"""
+FILES_OF_WORKERS = {
+    "later task": (
+        "e = executor(); assert e.submit(begin).result()[1] == 'twice'; e.submit(end)",
+        0,
+    ),
+    "exit of the worker": ("executor(initializer=end_at_exit).submit(begin).result()", 0),
+    "other pool": (
+        "with context.Pool(1) as pool: pool.apply(begin)\n"
+        "e = executor(); e.submit(begin); e.submit(end)",
+        0,
+    ),
+    "result is ignored": ("executor().submit(begin)", 1),
+    "short-lived workers": ("context.Pool(2, maxtasksperchild=1).map(begin, range(3), 1)", 1),
+    "worker of a worker": ("executor().submit(nested).result()", 1),
+}
+
+
+@pytest.mark.parametrize("name", FILES_OF_WORKERS)
+def test_file_outlasts_a_task_and_the_main_process_lacks_kvd(client, key, name):
+    statement, status = FILES_OF_WORKERS[name]
+    command = sys.executable, "-c", WORKERS_THAT_IMPORT_KVD + statement, key
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == status, result.stderr
+    assert not status or "never closed" in result.stderr
+    assert client.get(key, None) == (None if status else b"new")
+    (ledger,) = set(result.stdout.split())
+    assert not os.path.exists(ledger)
 
 
 def test_other_process_settles_a_loss(fs, path):
@@ -478,9 +594,10 @@ for is_retry in False, True:
     assert fs.cat(path) == b"new"
 
 
-def test_unclosed_text_is_whole_at_exit(fs, path):
+@pytest.mark.parametrize("cache", ["", "simplecache::"])
+def test_unclosed_text_is_whole_at_exit(fs, path, cache):
     result = run(
-        "file = fsspec.open('kvd://' + path, 'w').open(); file.write('new')", f"{path}.new"
+        f"file = fsspec.open('{cache}kvd://' + path, 'w').open(); file.write('new')", f"{path}.new"
     )
-    assert (result.returncode, result.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, ""), result.stderr
     assert fs.cat(f"{path}.new") == b"new"

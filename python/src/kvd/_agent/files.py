@@ -198,7 +198,8 @@ class Writer(AtomicFile):
       or else the process exits with status 1. If the file was never closed, opening another key for
       writing raises that error too, except in an `except` block.
     - Calling `abort`, or storing the key, settles the loss.
-    - In a data loader's worker whose main process has not imported kvd, `close` raises the loss.
+    - A loss in the worker of a pool, an executor or a data loader also fails the main process. In
+      another daemonic process whose parent has not imported kvd, `close` raises the loss.
     """
 
     version = 0

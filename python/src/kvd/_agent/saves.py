@@ -13,9 +13,8 @@ that is closed, a file that is closed after `StopIteration`, and an fsspec file 
 but replaces nothing.
 
 `close` does not raise a loss, because that would skip the rest of a handler that may save the job.
-A child posts its losses in a ledger, so that they also fail the main process. If that process
-has not imported kvd, a worker fails its task instead. Only where kvd cannot do that, as in a
-loader's worker, does `close` raise.
+A child posts its losses in a ledger, so that they also fail the main process, even one that has not
+imported kvd. Only a daemonic child that can reach no ledger raises them in `close`.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from .._base import processes
 from .._base.exit import fail_if_any_remain, has_crashed, on_exit, on_normal_exit, skips_finalizers
-from .._base.ledger import Entry, Ledger
+from .._base.ledger import Entry, Ledger, take_file
 from .._base.log import log
 from .._errors import InvalidError
 from .._types import decode_key
@@ -85,6 +84,9 @@ class _Save:
     def begin(self, file: AtomicFile) -> None:
         self.file = weakref.ref(file)
         _open[self] = self.describe_loss(*_UNCLOSED)
+        if not _posted and not _spare_entries:  # which are places in the current ledger
+            _ledger.fall_back(_take_over)
+        _ledger.announce()  # a worker may lose the file after it has sent its last result
         if processes.is_daemon():  # so it may get no chance to report an open file
             self._post(_open[self])
         if not sys.is_finalizing():
@@ -96,8 +98,7 @@ class _Save:
         _lost[self] = message
         if not has_crashed():
             self._post(message)
-            if not self.entry and processes.is_worker():
-                self.is_unheard = not processes.check_before_results(lambda: _raise(list(_lost)))
+            self.is_unheard = not self.entry and processes.is_worker()
         on_normal_exit(_raise_at_exit)
 
     def settle(self) -> None:
@@ -152,11 +153,12 @@ class AtomicFile(_BinaryFile):
         if self.mode == "ab" or any(error is earlier for earlier in self._earlier_exceptions):
             error = None
         if self.closed:
-            if self._save in _lost and error and _is_report(error) and is_leaving_with_block(error):
+            is_reported = error and _is_report(error) and _is_leaving_with_block(error)
+            if is_reported and self._save in _lost:
                 self._save.settle()
         elif self._ignores_close():
             self._is_abandoned = False
-        elif error and is_leaving_with_block(error):
+        elif error and _is_leaving_with_block(error):
             if _is_report(error):
                 log.warning("discarding %r: it was closed during %s", self.name, _kind(error))
             self._end_block(error)
@@ -250,6 +252,14 @@ class AtomicFile(_BinaryFile):
         else:
             self._discard(*_describe_interruption(error))
 
+    def _discard_with_transaction(self) -> None:
+        """Discard the file for an fsspec transaction, which does not say what has ended it."""
+        error = sys.exc_info()[1]
+        if error and _is_leaving_with_block(error):
+            self._end_block(error)
+        else:
+            self.abort()
+
     def _end_unclosed(self) -> None:
         if not self.closed and self._is_left_to_finalizer():
             try:
@@ -280,15 +290,6 @@ class AtomicFile(_BinaryFile):
 def note_stored(pool: Pool, keys: Iterable[bytes]) -> None:
     """Settle the losses of keys that have just been given new values."""
     _settle({_full_name(pool, key) for key in keys}, _next_number())
-
-
-def note_discarded(pool: Pool, key: bytes, error: BaseException) -> None:
-    """Apply the rule to another library's file, whose `with` block `error` has ended."""
-    save = _Save(_full_name(pool, key), decode_key(key))
-    if _is_report(error):
-        log.warning("discarding %r: its with block raised an exception", save.key)
-    else:
-        save.lose(save.describe_loss(*_describe_interruption(error)))
 
 
 def raise_losses(pool: Pool, prefix: bytes) -> None:
@@ -355,6 +356,17 @@ def _raise_at_exit() -> None:
     _raise(saves)
 
 
+def _take_over(path: str) -> None:
+    """Make a parent that is exiting answer for the losses in the ledger of its workers."""
+
+    def adopt_all() -> None:
+        for fields in take_file(path):
+            _lost[_Save(fields["name"])] = fields["message"]
+
+    on_exit(adopt_all)
+    on_normal_exit(_raise_at_exit)
+
+
 def _release_logs() -> None:
     """Point log handlers at `sys.stderr` in place of open files, so that those can be finalized.
 
@@ -383,6 +395,7 @@ def _end_open_files() -> None:
     fail_if_any_remain(_open)
 
 
+_ledger.fall_back(_take_over)  # for the children of a worker that writes nothing itself
 on_exit(_release_logs)
 on_exit(_end_open_files)
 on_normal_exit(_raise_at_exit)
@@ -411,7 +424,7 @@ def _exceptions_in_progress() -> list[BaseException]:
     return errors
 
 
-def is_leaving_with_block(error: BaseException) -> bool:
+def _is_leaving_with_block(error: BaseException) -> bool:
     """Report whether a `with` statement is handling an exception, and not `except` or `finally`.
 
     `fsspec.open` and `contextlib.closing` close a file without telling it how their block ended.
@@ -425,7 +438,7 @@ def _instruction(frame: FrameType) -> str:
     return opcode.opname[frame.f_code.co_code[frame.f_lasti]]
 
 
-def callers() -> Iterator[FrameType]:
+def _callers() -> Iterator[FrameType]:
     """Yield the frames of this thread, beginning with the innermost."""
     frame: FrameType | None = sys._getframe(1)
     while frame:
@@ -435,7 +448,7 @@ def callers() -> Iterator[FrameType]:
 
 def _running_finalizer() -> FrameType | None:
     """Return the frame of the innermost finalizer that this thread is running."""
-    frames = [frame for frame in callers() if frame.f_globals is not globals()]
+    frames = [frame for frame in _callers() if frame.f_globals is not globals()]
     # A destructor in C or C++, such as that of Arrow's streams, has no frame of its own. But it
     # shows in an instruction that calls nothing, and only drops a reference.
     if frames and _instruction(frames[0]) in _RELEASING_INSTRUCTIONS:

@@ -8,6 +8,10 @@ A ledger is an anonymous file in the owner's memory, so it leaves nothing behind
 reaches a disk. Children open it through /proc, which fails once the owner is gone. Its address is
 in a dictionary that `multiprocessing` hands down with every start method.
 
+If only the workers have imported kvd, no process can keep such a file until the end. They then
+*fall back* on a file in /dev/shm, and ask their parent to read and remove it at exit. They can
+write there, because the semaphores of the workers' queues are in it too.
+
 Each entry is a line that holds a flag, some JSON and padding. Lines are appended atomically and
 never move, so no lock is needed that a killed child could leave held.
 """
@@ -17,10 +21,12 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import hmac
 import io
 import json
 import multiprocessing
 import os
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from . import processes
@@ -61,6 +67,26 @@ class Ledger:
             return False
         return True
 
+    def fall_back(self, take_over: Callable[[str], None]) -> None:
+        """In a worker that can reach no owner, continue in a file that its siblings share.
+
+        Once that file exists, the parent is asked to call `take_over` with its path at exit.
+        """
+        if self._shared_path() or not processes.is_worker() or self.is_reachable:
+            return
+        child = processes.current_child()
+        # Only this program's processes have the key, so no other user can predict the name.
+        digest = hmac.new(child.authkey, b"%d" % child._parent_pid, "sha256").hexdigest()
+        path = f"/dev/shm/{self._name}-{digest[:32]}"
+        if processes.call_at_parent_exit(take_over, path, when=lambda: os.path.exists(path)):
+            _inherited()[f"{self._name}-path"] = path
+
+    def announce(self) -> None:
+        """After `fall_back`, make sure that the parent will look for later entries."""
+        if self._shared_path():
+            with contextlib.suppress(OSError):
+                self._open("ab").close()
+
     def post(self, fields: dict[str, Any], entry: Entry | None = None) -> Entry | None:
         """Write an entry, in place of `entry` if given. Return None if the owner cannot get it."""
         line = _PENDING + json.dumps(fields).encode()
@@ -89,25 +115,43 @@ class Ledger:
         """Return the fields of the entries that are not settled."""
         try:
             with self._open("rb") as file:
-                lines = file.readall().splitlines(keepends=True)
+                return _parse(file.readall())
         except (FileNotFoundError, PermissionError, ProcessLookupError):
             return {}
-        entries = {}
-        offset = 0
-        for line in lines:
-            if line.startswith(_PENDING):
-                with contextlib.suppress(ValueError):  # a running child is writing this line
-                    entries[Entry(offset, len(line))] = json.loads(line[1:])
-            offset += len(line)
-        return entries
+
+    def _shared_path(self) -> str:
+        return str(_inherited().get(f"{self._name}-path", ""))
 
     def _open(self, mode: str) -> io.FileIO:
+        if path := self._shared_path():
+            return io.FileIO(path, mode, opener=lambda name, flags: os.open(name, flags, 0o600))
         if address := _inherited().get(self._name):
             pid, fd, inode = address
             path = f"/proc/{pid}/fd/{fd}"
             if os.stat(path).st_ino == inode:  # both numbers in the path may have been reused
                 return io.FileIO(path, mode)
         raise FileNotFoundError(errno.ENOENT, "no running process owns the ledger", self._name)
+
+
+def take_file(path: str) -> list[dict[str, Any]]:
+    """Remove the file of `Ledger.fall_back`, and return the entries that are not settled."""
+    try:
+        with open(path, "rb") as file:
+            os.remove(path)
+            return list(_parse(file.read()).values())
+    except FileNotFoundError:  # each of the workers has asked for this call
+        return []
+
+
+def _parse(contents: bytes) -> dict[Entry, dict[str, Any]]:
+    entries = {}
+    offset = 0
+    for line in contents.splitlines(keepends=True):
+        if line.startswith(_PENDING):
+            with contextlib.suppress(ValueError):  # a running child is writing this line
+                entries[Entry(offset, len(line))] = json.loads(line[1:])
+        offset += len(line)
+    return entries
 
 
 def _inherited() -> dict[str, Any]:

@@ -7,7 +7,10 @@ import os
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+
+# Do not import ThreadPoolExecutor by name. That fails during the exit, when a process may have to
+# import kvd for its workers.
+from concurrent import futures
 
 from .exit import on_exit, skips_finalizers
 
@@ -17,7 +20,7 @@ _worker = threading.local()
 
 
 @contextlib.contextmanager
-def thread_pool(size: int) -> Iterator[ThreadPoolExecutor]:
+def thread_pool(size: int) -> Iterator[futures.ThreadPoolExecutor]:
     """Like `with ThreadPoolExecutor(size)`, but an exception ends the threads' waits for a bucket.
 
     Only the main thread gets a `KeyboardInterrupt`. It would otherwise join the others for as long
@@ -28,7 +31,7 @@ def thread_pool(size: int) -> Iterator[ThreadPoolExecutor]:
     def initialize() -> None:
         _worker.canceled = canceled
 
-    with ThreadPoolExecutor(size, initializer=initialize) as threads:
+    with futures.ThreadPoolExecutor(size, initializer=initialize) as threads:
         try:
             yield threads
         except BaseException:
@@ -41,7 +44,7 @@ def raise_if_canceled() -> None:
     """Raise `CancelledError` in a thread whose results are no longer wanted."""
     canceled = getattr(_worker, "canceled", None)
     if (canceled and canceled.is_set()) or (native_call.is_ending and _is_native()):
-        raise CancelledError
+        raise futures.CancelledError
 
 
 class _NativeCalls:

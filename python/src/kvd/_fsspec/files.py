@@ -6,8 +6,6 @@ import contextlib
 import errno
 import functools
 import io
-import os
-import sys
 import weakref
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +15,7 @@ from fsspec.compression import compr
 from fsspec.spec import AbstractBufferedFile
 
 from .._agent import saves
-from .._agent.connection import Op, Scope
+from .._agent.connection import Op, Pool, Scope
 from .._agent.files import Reader, Writer, describe
 from .._client import Client
 from .._errors import ConflictError, Error, InvalidError, NotFoundError
@@ -130,21 +128,10 @@ class WriteFile(Writer):
         self.fs._file_created(self.path)
 
     def discard(self) -> None:
-        error = sys.exc_info()[1]
-        if error and saves.is_leaving_with_block(error):  # that of the transaction
-            self._end_block(error)
-        else:
-            self.abort()
+        self._discard_with_transaction()
 
     def _can_store_unclosed(self) -> bool:
-        if not self.usable or self.mode == "ab":
-            return self.usable
-        scope = Scope(encode_consistency("linearizable"), timeout_ns=self._pool.timeout_ns)
-        try:
-            self._pool.run(describe, Op.STAT, encode_key(self.name), scope, {})
-        except Error as error:
-            return isinstance(error, NotFoundError)
-        return False
+        return self.usable and (self.mode == "ab" or is_absent(self._pool, self.name))
 
     def __reduce__(self) -> Any:
         raise InvalidError(f"cannot pickle {self.path!r}: it is open for writing")
@@ -234,29 +221,11 @@ class TextFile(io.TextIOWrapper):
             self.buffer.__exit__(error_type, *details)
 
 
-def discard_cached(client: Client, key: str, local_path: str) -> None:
-    """Discard the local file of an upload for which `is_upload_of_failed_save` holds."""
-    with contextlib.suppress(FileNotFoundError):  # open_files uploads each file twice
-        os.remove(local_path)  # the cache would otherwise serve the fragment
-        if error := sys.exc_info()[1]:
-            saves.note_discarded(client._pool, encode_key(key), error)
-
-
-def is_upload_of_failed_save() -> bool:
-    """Report whether fsspec is calling because a file's `with` block has raised an exception.
-
-    A cache that is chained in front, such as `simplecache::`, writes to a local file. It uploads
-    that file at the end of the block, whether or not the block has raised. The cache does not call
-    us when the file is opened, so only the call stack tells this upload from an emergency save.
-    """
-    error = sys.exc_info()[1]
-    if error is None:
-        return False
-    for frame in saves.callers():
-        package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package == "fsspec" and frame.f_code.co_name == "__exit__":
-            # LocalTempFile names the arguments of __exit__, whereas OpenFile takes them as a tuple.
-            arguments = [frame.f_locals.get("exc_val"), *frame.f_locals.get("args", ())]
-            if any(argument is error for argument in arguments):
-                return True
+def is_absent(pool: Pool, key: str) -> bool:
+    """Report whether a key is known to have no value, so that a file would replace nothing."""
+    scope = Scope(encode_consistency("linearizable"), timeout_ns=pool.timeout_ns)
+    try:
+        pool.run(describe, Op.STAT, encode_key(key), scope, {})
+    except Error as error:
+        return isinstance(error, NotFoundError)
     return False

@@ -9,6 +9,7 @@ from typing import Any
 from .._base.parse import parse_bool
 from .._client import Client
 from .._errors import InvalidError
+from . import caches
 from .changes import Changes
 from .listings import ListingCache
 from .urls import Roots, is_url
@@ -28,6 +29,8 @@ _empty_directories: dict[str, set[str]] = {}
 # systems use it. Otherwise a job that was fenced after a loss would write its completion marker
 # from another thread or a forked child, each of which gets a new file system.
 _timelines: dict[str, dict[str, str]] = {}
+
+caches.install()
 
 
 class KvdFileSystem(Changes):
@@ -49,13 +52,9 @@ class KvdFileSystem(Changes):
     for up to a minute. Asking fsspec for the file system again does not help, because fsspec reuses
     its instances. To see the new version immediately, call `invalidate_cache`.
 
-    A file is stored, or the program is told, by the rules of `kvd.Writer`. In addition:
-
-    - A file that is never closed is stored when it is garbage-collected, if it appends or replaces
-      nothing.
-    - A file that is written through `simplecache::` or a similar cache reaches kvd only when it is
-      closed. It is then stored, unless an exception has ended its `with` block. fsspec does not
-      tell kvd of such a file before, so **nothing reports it if it is never closed**.
+    A file is stored, or the program is told, by the rules of `kvd.Writer`, also if it is written
+    through a cache such as `simplecache::`. But a file that is never closed is stored when it is
+    garbage-collected, if it appends or replaces nothing.
 
     Closing a file also syncs it, so you can ignore PyTorch's warning about fsync.
 

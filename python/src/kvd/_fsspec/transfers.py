@@ -22,15 +22,7 @@ from .._errors import ConflictError, Error, InvalidError
 from .._types import encode_key, write_options
 from .directories import Directories
 from .entries import _ancestors, _attributes, _details, _stat_if_present
-from .files import (
-    COPY_BLOCK,
-    CompressedFile,
-    ReadFile,
-    TextFile,
-    WriteFile,
-    discard_cached,
-    is_upload_of_failed_save,
-)
+from .files import COPY_BLOCK, CompressedFile, ReadFile, TextFile, WriteFile
 from .listings import changing
 from .patterns import expand, literal, plan
 from .urls import is_url
@@ -264,11 +256,6 @@ class Transfers(Directories):
     ) -> None:
         """Upload files. See `kvd.Client.upload_prefix` for their order, and for equal files."""
         pairs = plan(LocalFileSystem(), lpath, self, rpath, recursive, maxdepth)
-        if is_upload_of_failed_save():
-            for local_path, path in pairs:
-                with self._resolve(path) as (client, key):
-                    discard_cached(client, key, local_path)
-            return
         if len(pairs) == 1 or (self.batch_size == 1 and isinstance(lpath, list)):
             self._transfer(self.put_file, pairs, callback, options)
             return

@@ -23,10 +23,13 @@ from .._errors import (
     UnknownRevisionError,
 )
 
+_SCHEME = re.compile(r"^(file:)/+|^([a-z][a-z0-9]*:)//")
+
 
 def to_path(url: str) -> str:
     """Return the path of a URL. Leave any other string as it is."""
-    return re.sub(r"^(file:)/+|^([a-z][a-z0-9]*:)//", r"\1\2/", url).rstrip("/")
+    # A template instead of the function would import a module, which fails in a finalizer at exit.
+    return _SCHEME.sub(lambda match: f"{match[1] or match[2]}/", url).rstrip("/")
 
 
 def to_url(path: str) -> str:
