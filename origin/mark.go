@@ -50,6 +50,8 @@ type mark struct {
 	dirs      func() []string               // see SetMarkedDirs; may be nil
 	seen      sync.Map                      // the time.Time at which the mark was last seen, by directory
 	overwrite atomic.Pointer[overwriteTest] // the latest, or nil
+
+	wasReplaced atomic.Bool // by CheckAccess, because the store has ignored its condition
 }
 
 // An overwriteTest is an attempt to create a mark that exists.
@@ -202,18 +204,23 @@ func (o *Origin) refusesOverwrites(ctx context.Context, key string) bool {
 	if !o.mark.overwrite.CompareAndSwap(last, &overwriteTest{began: began}) {
 		return false
 	}
+	refused := errors.Is(o.createMarkAgain(ctx, o.markedDir(key)), ErrChanged)
+	o.mark.overwrite.Store(&overwriteTest{began: began, refused: refused})
+	return refused
+}
+
+// createMarkAgain makes one attempt to create a mark that exists. A store that enforces the condition
+// answers with ErrChanged.
+func (o *Origin) createMarkAgain(ctx context.Context, dir string) error {
+	id := o.mark.idOf(dir)
+	w := Write{Key: dir + markKey(id), ID: id, Exclusive: true}
 	create := func(ctx context.Context) error {
 		payload := newPayload(ctx, []byte(markContents))
 		defer payload.revoke()
-		dir := o.markedDir(key)
-		id := o.mark.idOf(dir)
-		w := Write{Key: dir + markKey(id), ID: id, Exclusive: true}
 		_, err := o.driver.Put(ctx, w, payload)
 		return err
 	}
-	refused := errors.Is(o.attemptWrite(ctx, key, o.writeOperation(create)), ErrChanged)
-	o.mark.overwrite.Store(&overwriteTest{began: began, refused: refused})
-	return refused
+	return o.attemptWrite(ctx, w.Key, o.writeOperation(create))
 }
 
 // locationID identifies the origin's location without showing it.

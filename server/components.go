@@ -345,6 +345,7 @@ func (n *Node) openServices(disk *diskcache.Cache) {
 		Pieces:     n.checkpoint.Manager,
 		Holder:     n.checkpoint.Holder,
 		WriteBack:  n.checkpoint.WriteBack,
+		Access:     n.checkpoint.Access,
 		Ownership:  n.checkpoint.Ownership,
 		Cleanup:    n.checkpoint.Cleanup,
 		Catalogs:   n.cache.Catalogs,

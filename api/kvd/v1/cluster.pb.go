@@ -1678,11 +1678,14 @@ func (x *PairCounts) GetSameHost() uint32 {
 
 // OriginFault describes an origin that a node cannot use at present.
 type OriginFault struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	Origin        string                 `protobuf:"bytes,2,opt,name=origin,proto3" json:"origin,omitempty"`
-	Cause         string                 `protobuf:"bytes,3,opt,name=cause,proto3" json:"cause,omitempty"`                              // Human-readable, with a remedy.
-	DurationMs    uint64                 `protobuf:"varint,4,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"` // Time since the origin last answered.
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Namespace  string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Origin     string                 `protobuf:"bytes,2,opt,name=origin,proto3" json:"origin,omitempty"`
+	Cause      string                 `protobuf:"bytes,3,opt,name=cause,proto3" json:"cause,omitempty"`                              // Human-readable, with a remedy.
+	DurationMs uint64                 `protobuf:"varint,4,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"` // Time since the origin last answered, or since a partial fault began.
+	// The origin answers, but refuses some requests that a save or a restore needs. The field origin is
+	// then the URL of the directory in which they were tried.
+	Partial       bool `protobuf:"varint,5,opt,name=partial,proto3" json:"partial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1743,6 +1746,13 @@ func (x *OriginFault) GetDurationMs() uint64 {
 		return x.DurationMs
 	}
 	return 0
+}
+
+func (x *OriginFault) GetPartial() bool {
+	if x != nil {
+		return x.Partial
+	}
+	return false
 }
 
 // CacheDrive describes one directory of a node's disk tier.
@@ -4005,13 +4015,14 @@ const file_kvd_v1_cluster_proto_rawDesc = "" +
 	"PairCounts\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\rR\x05total\x12\x1b\n" +
 	"\tsame_zone\x18\x02 \x01(\rR\bsameZone\x12\x1b\n" +
-	"\tsame_host\x18\x03 \x01(\rR\bsameHost\"z\n" +
+	"\tsame_host\x18\x03 \x01(\rR\bsameHost\"\x94\x01\n" +
 	"\vOriginFault\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06origin\x18\x02 \x01(\tR\x06origin\x12\x14\n" +
 	"\x05cause\x18\x03 \x01(\tR\x05cause\x12\x1f\n" +
 	"\vduration_ms\x18\x04 \x01(\x04R\n" +
-	"durationMs\"\x90\x01\n" +
+	"durationMs\x12\x18\n" +
+	"\apartial\x18\x05 \x01(\bR\apartial\"\x90\x01\n" +
 	"\n" +
 	"CacheDrive\x12\x10\n" +
 	"\x03dir\x18\x01 \x01(\tR\x03dir\x12%\n" +

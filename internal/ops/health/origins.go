@@ -19,6 +19,12 @@ func (c *checker) checkOrigins() {
 	groups := map[string]*group{} // by namespace
 	for _, n := range c.cluster.Nodes {
 		for _, f := range n.Status.GetOriginFaults() {
+			if f.GetPartial() {
+				c.add(Degraded, OriginFailing, []uint64{n.NodeID},
+					fmt.Sprintf("%s refuses requests of node %d, so saving or restoring there would fail: %s",
+						f.GetOrigin(), n.NodeID, f.GetCause()))
+				continue
+			}
 			g := groups[f.GetNamespace()]
 			if g == nil {
 				g = &group{fault: f}

@@ -76,6 +76,7 @@ type Components struct {
 	Reader    *holder.Reader
 	Holder    *holder.Service
 	WriteBack *writeback.Service
+	Access    *writeback.AccessMonitor
 	Manager   *pieces.Manager
 	Ownership *ownership.Service
 	Cleanup   *cleanup.Service
@@ -86,6 +87,7 @@ func Open(cfg Config) *Components {
 	c := &Components{cfg: cfg}
 	c.openPieces()
 	c.openWriteBack()
+	c.Access = writeback.NewAccessMonitor(c.WriteBack, cfg.Access.Sessions.Opened)
 	c.openManager()
 	c.Ownership = ownership.New(ownership.Config{
 		Meta:     cfg.Cluster.Meta,
@@ -226,6 +228,7 @@ func (c *Components) Start() {
 	c.cfg.Life.Go(c.sweepLeftovers)
 	c.cfg.Life.Go(c.Holder.RunScrubber)
 	c.cfg.Life.Go(c.WriteBack.Run)
+	c.cfg.Life.Go(c.Access.Run)
 	if len(c.cfg.Stores) > 0 {
 		c.cfg.Life.Go(c.Cleanup.Run)
 	}

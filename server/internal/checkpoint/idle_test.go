@@ -23,7 +23,9 @@ type idleFixture struct {
 	*servertest.WritableFixture
 	fault    atomic.Pointer[func(context.Context) error] // answers the bucket's requests, if set
 	denied   atomic.Pointer[string]                      // a prefix of keys, if set
+	deniedOp atomic.Pointer[s3test.Op]
 	requests atomic.Int64
+	puts     atomic.Int64 // that have succeeded
 }
 
 // withIdleCluster gives each of the jobs a namespace of its own.
@@ -39,7 +41,14 @@ func withIdleCluster(t *testing.T, jobs int, f func(*testing.T, *idleFixture)) {
 			if prefix := c.denied.Load(); prefix != nil && strings.HasPrefix(r.Key, *prefix) {
 				return deny(ctx)
 			}
-			return serve()
+			if op := c.deniedOp.Load(); op != nil && *op == r.Op {
+				return deny(ctx)
+			}
+			err := serve()
+			if err == nil && r.Op == s3test.OpPut {
+				c.puts.Add(1)
+			}
+			return err
 		})
 		c.WritableFixture = servertest.StartWritableWithConfig(t, 3, 0, func(cfg *server.Config) {
 			cfg.Stores = append(cfg.Stores, store)
@@ -129,6 +138,41 @@ func TestDeniedDirectoryOfAFinishedJobIsHealthy(t *testing.T) {
 		c.denied.Store(new(""))
 		time.Sleep(15 * time.Second)
 		require.NotEmpty(t, failingNodes(c.WritableFixture))
+	})
+}
+
+func TestIdleClusterNoticesThatOneKindOfRequestIsDenied(t *testing.T) {
+	withIdleCluster(t, 2, func(t *testing.T, c *idleFixture) {
+		puts := c.puts.Load()
+		for name, op := range map[string]s3test.Op{"list": s3test.OpList, "put": s3test.OpPut} {
+			c.deniedOp.Store(&op)
+			time.Sleep(70 * time.Second)
+			require.NotEmpty(t, failingNodes(c.WritableFixture), name)
+			c.deniedOp.Store(nil)
+			time.Sleep(25 * time.Second)
+			require.Empty(t, failingNodes(c.WritableFixture), name)
+		}
+		require.Equal(t, puts, c.puts.Load(), "the checks have written objects")
+	})
+}
+
+func TestDeniedDirectoryIsAFaultWhileItsJobRuns(t *testing.T) {
+	withIdleCluster(t, 0, func(t *testing.T, c *idleFixture) {
+		c.runJob("s3://lab/first/")
+		cfg := c.ClientConfig
+		cfg.Namespace = "s3://lab/running/"
+		cfg.Writable = true
+		job, err := core.Dial(c.Ctx, cfg)
+		require.NoError(t, err)
+		defer job.Close()
+		c.runJob("s3://lab/last/")
+
+		c.denied.Store(new("running/"))
+		time.Sleep(70 * time.Second)
+		require.NotEmpty(t, failingNodes(c.WritableFixture))
+		require.NoError(t, job.Close())
+		time.Sleep(90 * time.Second)
+		require.Empty(t, failingNodes(c.WritableFixture))
 	})
 }
 

@@ -86,7 +86,7 @@ func (s clusterService) Status(ctx context.Context, _ *kvdv1.StatusRequest) (*kv
 	resp.Limits = s.backend().limits(len(resp.Members))
 	nodes, _ := s.cfg.Members.Nodes()
 	resp.Pairs = meta.CountPairs(nodes)
-	resp.OriginFaults = s.backend().Cache.OriginFaults()
+	resp.OriginFaults = append(s.backend().Cache.OriginFaults(), s.backend().Access.Denials()...)
 	resp.ReadWithoutQuorum = s.backend().Revisions.ReadWithoutQuorum()
 	if a := s.cfg.Auth; a.Config.Mode == auth.ModeTokens {
 		resp.TokensTrustedUntilUnixMs = a.Trust.Deadline()

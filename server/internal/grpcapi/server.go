@@ -126,6 +126,7 @@ type Backend struct {
 	Revisions  *jobs.Service
 	Evictable  kvdv1.EvictableServer
 	WriteBack  *writeback.Service
+	Access     *writeback.AccessMonitor
 	Ownership  *ownership.Service
 	Cleanup    *cleanup.Service
 	Catalogs   *catalog.Store
