@@ -117,7 +117,8 @@ func (f *flags) runAll(ctx context.Context, out io.Writer, once func(one *flags)
 			o, err = once(&one)
 		}
 		if one.length != f.length {
-			repeats = append(repeats, fmt.Sprintf("%s over %s, seed %d, for up to %v", one.workload, one.transport, one.seed, one.length))
+			repeat := fmt.Sprintf("%s over %s, seed %d, for up to %v", one.workload, one.transport, one.seed, one.length)
+			repeats = append(repeats, repeat)
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("%s over %s, seed %d: %w", one.workload, one.transport, one.seed, err))
