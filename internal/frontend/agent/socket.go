@@ -53,11 +53,12 @@ func newSocket(c *net.UnixConn) (*socket, error) {
 // Read implements io.Reader.
 func (s *socket) Read(p []byte) (int, error) {
 	for start := time.Now(); ; {
-		flags := 0
-		if s.spin && time.Since(start) < spinTime {
-			flags = unix.MSG_DONTWAIT
+		if !s.spin || time.Since(start) >= spinTime {
+			if err := s.awaitInput(); err != nil {
+				return 0, err
+			}
 		}
-		n, _, err := unix.Recvfrom(s.fd, p, flags)
+		n, _, err := unix.Recvfrom(s.fd, p, unix.MSG_DONTWAIT)
 		switch {
 		case err == unix.EAGAIN:
 			// Yield the CPU, which the Python process may need in order to send the request.
@@ -72,6 +73,15 @@ func (s *socket) Read(p []byte) (int, error) {
 			return n, nil
 		}
 	}
+}
+
+// awaitInput blocks until the socket is readable or a signal arrives. A blocking receive would cost two more
+// context switches for each request, because Linux also wakes it when the peer reads the previous response.
+func (s *socket) awaitInput() error {
+	if _, err := unix.Poll([]unix.PollFd{{Fd: int32(s.fd), Events: unix.POLLIN}}, -1); err != unix.EINTR {
+		return err
+	}
+	return nil
 }
 
 // send writes all of p. The control argument is an optional socket control message, which is sent
