@@ -24,6 +24,8 @@
 //  4. It READs each chunk's header, its checksums and the blocks that the part overlaps, and verifies
 //     them (attempt.read). Whole blocks go straight to the destination.
 //
+// A call for one evictable chunk in shared memory first tries steps 3 and 4 alone (Reader.readShared).
+//
 // # A miss
 //
 // A part is a miss if step 3 does not find it, if step 4 rejects it, or if READs are not available.

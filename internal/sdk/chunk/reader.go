@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/nodehealth"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/sdk/owner"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -74,6 +75,9 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) []Result {
 	}
 
 	pending := r.placeAll(*parts)
+	if len(ranges) == 1 && len(pending) == 1 && r.readShared(ctx, pending) {
+		return []Result{pending[0].result()}
+	}
 	r.awaitLeaders(ctx, pending)
 	r.chooseThrough(ctx, pending)
 	pending = r.readHeld(ctx, pending, maxBytes)
@@ -82,7 +86,7 @@ func (r *Reader) Read(ctx context.Context, ranges []Range) []Result {
 	results := make([]Result, len(ranges))
 	for i := range *parts {
 		p := &(*parts)[i]
-		results[p.request] = results[p.request].merge(Result{Err: p.Err, source: p.source, deferred: p.deferred})
+		results[p.request] = results[p.request].merge(p.result())
 	}
 	return results
 }
@@ -114,6 +118,31 @@ func appendParts(parts []part, ranges []Range) []part {
 		}
 	}
 	return parts
+}
+
+// noWait is a context that has ended, for steps that must give up instead of waiting.
+var noWait = func() context.Context {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	return ctx
+}()
+
+// readShared reports whether it has copied a call's only part from shared memory, as the hit of a small evictable
+// value usually can. Ranking the nodes and watching one for a hang would take longer than such a copy. Neither is
+// needed, because the part's receipt names its owner, and this attempt never waits.
+func (r *Reader) readShared(ctx context.Context, only []*part) bool {
+	p := only[0]
+	if !p.evictable() || ctx.Err() != nil {
+		return false
+	}
+	n := r.cluster.Members.Node(p.manifest.Receipts[p.Index].Owner)
+	if n == nil || n.Health() != nodehealth.Healthy {
+		return false
+	}
+	if s := n.Live(); readable(s) && s.Sync {
+		r.readResident(noWait, s, only)
+	}
+	return p.succeeded()
 }
 
 // readBatch is the nodeCall of Read. It chooses the mode, which tells the node where to look on a miss.
@@ -225,6 +254,8 @@ func (p *part) complete(tier kvdv1.Tier) {
 		p.source = fromOrigin
 	}
 }
+
+func (p *part) result() Result { return Result{Err: p.Err, source: p.source, deferred: p.deferred} }
 
 func (p *part) succeeded() bool { return p.tier != kvdv1.Tier_TIER_UNSPECIFIED }
 
