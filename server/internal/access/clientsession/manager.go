@@ -30,6 +30,8 @@ import (
 type Evictor interface {
 	// NoteReads records lookups that a client has made with READs.
 	NoteReads(ns *kvdv1.NamespaceInfo, reads []*kvdv1.KeyRead)
+	// MayEvictSoon reports whether a namespace is so near its limit that reads must be reported promptly.
+	MayEvictSoon(ns *kvdv1.NamespaceInfo) bool
 }
 
 // Cache describes the chunks (parts of the origin's objects) that this node caches.
@@ -550,7 +552,11 @@ func (m *Manager) ReportReads(ctx context.Context, req *kvdv1.ReportReadsRequest
 	}
 	if s.canRead && s.namespace.GetEvict() {
 		m.cfg.Evictor.NoteReads(s.namespace, req.GetKeyReads())
-		resp.SpareMemory = false // The evictor needs prompt reports, however much memory there is.
+		if m.cfg.Evictor.MayEvictSoon(s.namespace) {
+			resp.SpareMemory = false // The evictor needs prompt reports, however much memory there is.
+		} else {
+			resp.IntervalMs = max(resp.GetIntervalMs(), uint32(unhurriedReportInterval.Milliseconds()))
+		}
 	}
 	return resp, nil
 }

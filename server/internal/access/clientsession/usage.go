@@ -21,6 +21,9 @@ const (
 	// maxReportInterval is the longest interval between a client's usage reports. It keeps the
 	// status page current.
 	maxReportInterval = 10 * time.Second
+	// unhurriedReportInterval is the least interval between the reports of a client whose namespace evicts, but has
+	// plenty of room. Prompt reports take a tenth of the CPU time of a job that gets one small value at a time.
+	unhurriedReportInterval = 100 * time.Millisecond
 	// targetReportRate is the target number of usage reports per second from all of a node's
 	// clients combined.
 	targetReportRate = 200

@@ -30,6 +30,8 @@ const (
 	maxReportedReads = 1 << 16
 	// maxEvictionWait limits how long an eviction delays the acknowledgment of a put.
 	maxEvictionWait = 500 * time.Millisecond
+	// ampleRoom is room that takes longer to fill than clients take to report their reads, even if they do not hurry.
+	ampleRoom = 1 << 30
 	// unlimited stands for a capacity that is not known. It leaves room for arithmetic.
 	unlimited = 1 << 60
 )
@@ -181,6 +183,12 @@ func (s *reportService) NoteReads(ns *kvdv1.NamespaceInfo, reads []*kvdv1.KeyRea
 	if halfFull := s.namespaces.get(ns).reporter.noteReads(reads); halfFull {
 		s.requestReport(ns)
 	}
+}
+
+// MayEvictSoon implements clientsession.Evictor.
+func (s *reportService) MayEvictSoon(ns *kvdv1.NamespaceInfo) bool {
+	limit := s.namespaces.get(ns).reporter.capacityLimit.Load()
+	return limit == unlimited || limitOf(ns, limit)-s.cfg.Usage.Used(ns) < ampleRoom
 }
 
 // NoteWrite implements kv.Evictor.
