@@ -48,12 +48,18 @@ _TOO_LARGE = -2  # in place of a value's start, with its size as the end; -1 is 
 _AGENT_FAILURES = AgentError, ExhaustedError, OSError  # the last two come from mapping a buffer
 
 _Pair = tuple[bytes, bytes]  # a key and its encoded value
+_Lookup = tuple[memoryview, Response]  # memory with values, and the response that says where
 
 
 class _Connection(Connection):
     """A connection for `get_or_compute`. A wait for the agent ends at the deadline."""
 
     buffer_size = _MIN_BUFFER
+    _memory = memoryview(b"")  # of the buffer in slot 0; no other is needed, since none is leased
+
+    def close(self) -> None:
+        super().close()
+        self._memory = _Connection._memory
 
     def _check_agent(self) -> NoReturn:
         raise HungError
@@ -63,16 +69,14 @@ class _Connection(Connection):
         if not self._poller.poll(_DEADLINE_NS // 1_000_000):
             raise HungError
 
-    def look_up(
-        self, keys: list[bytes], scope: Scope, is_first: bool
-    ) -> tuple[memoryview, Response]:
-        """Return the memory that has the values, and the response that says where."""
-        slot, buffer = self.buffer(self.buffer_size)
+    def look_up(self, keys: list[bytes], scope: Scope, is_first: bool) -> _Lookup:
+        if len(self._memory) < self.buffer_size:
+            self._memory = memoryview(self.buffer(self.buffer_size)[1].memory)
         if is_first and len(keys) == 1:
-            self.send_key(Op.LOOKUP, keys[0], scope, slot)
+            self.send_key(Op.LOOKUP, keys[0], scope, 0)
         else:
-            self.send(Op.LOOKUP, keys, None if is_first else True, scope, slot)
-        return memoryview(buffer.memory), self.receive()
+            self.send(Op.LOOKUP, keys, None if is_first else True, scope, 0)
+        return self._memory, self.receive()
 
     def store(self, pairs: list[_Pair], scope: Scope) -> None:
         keys, values = zip(*pairs, strict=True)
@@ -165,11 +169,20 @@ class ComputeCache:
         compute: Callable[[list[K]], Iterable[object]],
         device: Any,
     ) -> list[Any]:
-        values: dict[bytes, Any] = dict.fromkeys(encoded_keys)  # None is never a value
         placement = None if device == "cpu" else _placement_for(device)
         call = _Call(self)
         try:
-            if call.look_up(values, scope, placement) < len(values):
+            lookup = None
+            # A dataset asks for one key at a time, and a plain hit needs none of the steps below.
+            if len(keys) == 1 and not placement:
+                lookup = call.request(_Connection.look_up, encoded_keys, scope, True)
+                if lookup:
+                    memory, (body, trailer) = lookup
+                    start, end = _SPAN.unpack(body)
+                    if start >= 0 and not trailer:
+                        return [decode(encoded_keys[0], memory[start:end])]
+            values: dict[bytes, Any] = dict.fromkeys(encoded_keys)  # None is never a value
+            if call.look_up(values, scope, placement, lookup) < len(values):
                 # Of two equal keys, such as "a" and b"a", `compute` gets the first.
                 given = dict(zip(reversed(encoded_keys), reversed(keys), strict=True))
                 missing = [key for key, value in values.items() if value is None]
@@ -308,16 +321,26 @@ class _Call:
             if unflushed:
                 uploads.add(self._cache._pool, unflushed)
 
-    def look_up(self, values: dict[bytes, Any], scope: Scope, placement: Placement | None) -> int:
-        """Set the value of each key that the cache has, and return the number of these keys."""
+    def look_up(
+        self,
+        values: dict[bytes, Any],
+        scope: Scope,
+        placement: Placement | None,
+        lookup: _Lookup | None,
+    ) -> int:
+        """Set the value of each key that the cache has, and return the number of these keys.
+
+        `lookup` is the result of the first request, if the caller has made that already.
+        """
         hits = 0
         keys = list(values)
         requests = [keys] if 0 < len(keys) <= _REQUEST_KEYS else list(batched(keys, _REQUEST_KEYS))
         for batch in requests:  # which grows
-            response = self.request(_Connection.look_up, batch, scope, batch is requests[0])
-            if response is None:
+            lookup = lookup or self.request(_Connection.look_up, batch, scope, batch is requests[0])
+            if lookup is None:
                 break
-            memory, (body, trailer) = response
+            memory, (body, trailer) = lookup
+            lookup = None
             if trailer and trailer.get("result"):
                 self._cache._has_read = True
             too_large = {}
