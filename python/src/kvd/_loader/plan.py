@@ -115,6 +115,8 @@ class Plan:
 
     def after(self, start: Cursor, steps: int) -> Cursor:
         """Return the cursor after some steps of a pass."""
+        if self._is_regular(start, steps):
+            return Cursor(start.epoch, start.position + steps * self.options.global_batch_size)
         position = int(self._firsts(start, np.array(steps)))
         return Cursor(start.epoch, position if position < self._end(start) else self.size)
 
@@ -143,6 +145,8 @@ class Plan:
 
     def padding(self, start: Cursor, step: int) -> NDArray[np.bool_]:
         """Return whether each sample of this rank's batch is padding."""
+        if self._is_regular(start, step):
+            return np.zeros(self.options.batch_size, np.bool_)
         return self._own_positions(start, range(step, step + 1)) >= self.size
 
     def unpadded(self, start: Cursor, step: int) -> int:
@@ -176,6 +180,13 @@ class Plan:
         if self.options.padding:
             return self.size + -left % self.options.ranks
         return self.size
+
+    def _is_regular(self, start: Cursor, step: int) -> bool:
+        """Report whether a step is too far from the end to be short, padded or borrowed from.
+
+        The training loop asks about one step at a time, for which NumPy is slow.
+        """
+        return start.position + (step + 2) * self.options.global_batch_size <= self.size
 
     def _firsts(self, start: Cursor, numbers: Indices) -> Indices:
         """Return the position in the epoch at which each step begins, or else the pass ends."""
