@@ -103,6 +103,11 @@ func (d *Direct) Close() error {
 	return d.origin.Close()
 }
 
+// CheckLinks is [origin.Origin.CheckLinks].
+func (d *Direct) CheckLinks(ctx context.Context, key string, kind origin.ChangeKind) error {
+	return d.origin.CheckLinks(ctx, key, kind)
+}
+
 // CheckWritable creates and deletes a temporary object. It also learns whether a bucket refuses to
 // create that object twice, without which [origin.Write.ProbablyNew] has no effect. See probeMarkID for a
 // role that may not delete.

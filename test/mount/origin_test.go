@@ -220,14 +220,20 @@ func TestLinksThatLeaveTheURL(t *testing.T) {
 }
 
 func TestNoDeleteThroughLink(t *testing.T) {
-	const setup = `mkdir step10; echo weights >step10/model; ln -s step10 latest; ln -s "$PWD/step10" absolute`
+	const setup = `mkdir step10; echo weights >step10/model; ln -s step10 latest; ln -s "$PWD/step10" absolute
+		mkdir parent; echo line >parent/log; ln -s ../step10 parent/linked`
 	check := func(t *testing.T, dir string, m *mounted, flush func()) {
 		require.ErrorIs(t, os.RemoveAll(m.path("latest")), syscall.EPERM)
 		require.ErrorIs(t, os.RemoveAll(m.path("absolute")), syscall.EPERM)
 		require.Contains(t, m.log(), "never deletes")
-		// The refusal comes after the copies, and any failure from then on is EIO.
-		require.ErrorIs(t, syscall.Rename(m.path("latest"), m.path("prev")), syscall.EIO)
+		for _, source := range []string{"latest", "absolute", "latest/model", "parent"} {
+			require.ErrorIs(t, syscall.Rename(m.path(source), m.path("prev")), syscall.EPERM, source)
+		}
+		flush()
+		require.Equal(t, "absolute\nlatest\nparent\nstep10\n", shell(t, dir, "ls"))
+		require.Equal(t, "linked\nlog\n", shell(t, dir, "ls parent"))
 		require.Regexp(t, "failed to rename.*never deletes", m.log())
+		require.NotContains(t, m.log(), "partly renamed")
 		shell(t, m.dir, "echo new >latest/new; mkdir latest/dir; echo later >later")
 		flush()
 		require.Equal(t, "weights\nnew\nlater\n", shell(t, dir, "cat step10/model step10/new later"))

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/dirset"
 	"github.com/kvd-io/kvd/internal/sdk/object"
 	"github.com/kvd-io/kvd/origin/direct"
 )
@@ -56,7 +57,27 @@ func (t *transfer) copyTree(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return cmp.Or(t.run(ctx, t.filesOf(items, targets)), t.failure)
+	files := t.filesOf(items, targets)
+	if t.renames {
+		if err := t.checkLinks(ctx, files); err != nil {
+			return err
+		}
+	}
+	return cmp.Or(t.run(ctx, files), t.failure)
+}
+
+// checkLinks refuses a rename that could not delete its sources. A link affects all files of a directory alike.
+func (t *transfer) checkLinks(ctx context.Context, files []*treeFile) error {
+	byDir := map[string]*treeFile{}
+	for _, f := range files {
+		byDir[dirset.Dir(f.Source)] = f
+	}
+	return forEachFile(ctx, slices.Collect(maps.Values(byDir)), func(f *treeFile) error {
+		if err := t.from.objects.CheckDeleteLinks(ctx, t.from.fullPrefix(f.item.Key)); err != nil {
+			return fmt.Errorf("%q: %w", f.Source, err)
+		}
+		return nil
+	})
 }
 
 // checkCopy refuses a transfer that could only stop halfway, or would destroy its own sources.

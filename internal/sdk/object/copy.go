@@ -47,6 +47,9 @@ func (ns *Namespace) Rename(ctx context.Context, src, dst []byte, opts CopyOptio
 			kvd.ErrInvalid)
 	}
 	ctx = ns.beginChange(ctx)
+	if err := ns.CheckDeleteLinks(ctx, src); err != nil {
+		return Info{}, fmt.Errorf("rename: %w", err)
+	}
 	if err := c.run(ctx); err != nil {
 		return Info{}, fmt.Errorf("rename: %w", err)
 	}
