@@ -174,7 +174,7 @@ func (j *job) record(name string, size int64, err error) {
 // treeOptions returns the options with which a transfer of the SDK reports to the job.
 func (j *job) treeOptions() core.TreeOptions {
 	return core.TreeOptions{
-		Planned:  func(_ int, bytes int64) { j.progress.addTotal(uint64(bytes)) },
+		Planned:  func(bytes int64) { j.progress.addTotal(uint64(bytes)) },
 		Advanced: func(bytes int64) { j.progress.add(uint64(bytes)) },
 		Finished: func(r core.FileResult) {
 			if r.Unchanged {

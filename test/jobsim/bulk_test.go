@@ -110,13 +110,11 @@ func (a *attempt) deleteTree(ctx context.Context, include func(key string) bool)
 }
 
 func (a *attempt) listInWriteOrder(ctx context.Context, include func(key string) bool) ([]kvd.Item, error) {
-	items, _, err := a.ranks[0].ListInWriteOrder(ctx, []byte(a.name+"/"), func(key []byte) bool {
-		return include(string(key))
-	})
+	items, _, err := a.ranks[0].ListInWriteOrder(ctx, []byte(a.name+"/"))
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", errListing, err)
 	}
-	return items, nil
+	return slices.DeleteFunc(items, func(it kvd.Item) bool { return !include(string(it.Key)) }), nil
 }
 
 func (a *attempt) deleteNewestFirst(ctx context.Context, items []kvd.Item) error {

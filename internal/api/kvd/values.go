@@ -88,9 +88,6 @@ type Item struct {
 	// WriteOrder increases with each write to a namespace that Client.WritesBack. It is zero for a
 	// value that was only found in the origin, and in other namespaces.
 	WriteOrder uint64
-	// JoinsWave is set only by Client.ListInWriteOrder. It means that the item was written concurrently with all
-	// earlier items back to the nearest one that lacks the flag.
-	JoinsWave bool
 	// IsPrefix means that Key is a common prefix and the other fields are zero. See client.Delimiter.
 	IsPrefix bool
 	// Handle makes Client.GetMany read this version of an origin object and no other. It is opaque,

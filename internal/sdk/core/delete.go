@@ -54,7 +54,7 @@ func (c *Client) DeleteTree(
 	if err := c.CheckBoundaries(prefix); err != nil {
 		return kvd.Skipped{}, err
 	}
-	items, skipped, err := c.ListInWriteOrder(ctx, prefix, nil)
+	items, skipped, err := c.ListInWriteOrder(ctx, prefix)
 	if err != nil {
 		return skipped, err
 	}
@@ -71,7 +71,7 @@ func (c *Client) DeleteInOrder(ctx context.Context, keys []string, deleted func(
 			return err
 		}
 	}
-	items, err := c.findKeys(ctx, keys, true)
+	items, err := c.inWriteOrder(ctx, c.listKeys(ctx, keys))
 	if err != nil {
 		return err
 	}
@@ -79,7 +79,7 @@ func (c *Client) DeleteInOrder(ctx context.Context, keys []string, deleted func(
 }
 
 // DeleteNewestFirst removes the items of [Client.ListInWriteOrder], and calls deleted with each that still existed.
-// It deletes the items of a wave concurrently, so the caller must not omit or reorder any.
+// It deletes the items of a wave concurrently, so the caller must not reorder any.
 //
 // It never leaves the origin with a completion marker that lacks the files written before it. It therefore
 // stops with [kvd.ErrConflict] at a key that has changed since the listing, which may be such a marker. Other

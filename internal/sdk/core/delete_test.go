@@ -30,7 +30,7 @@ func TestDeleteNewestFirstKeepsTheFilesOfARewrittenMarker(t *testing.T) {
 		require.NoError(t, err)
 	}
 	list := func() []kvd.Item {
-		items, _, err := c.ListInWriteOrder(ctx, []byte(prefix), nil)
+		items, _, err := c.ListInWriteOrder(ctx, []byte(prefix))
 		require.NoError(t, err)
 		return items
 	}

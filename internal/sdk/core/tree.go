@@ -67,8 +67,8 @@ type TreeOptions struct {
 	// SkipInvalid, if set, lets a copy do without the names that a listing omits, and gets their description.
 	SkipInvalid func(kvd.Skipped)
 
-	// Planned gets the number and size of the files that have been found. Further files may follow.
-	Planned func(files int, bytes int64)
+	// Planned gets the size of the files that have been found. Further files may follow.
+	Planned func(bytes int64)
 	// Advanced is called whenever the transfer makes progress, with the number of bytes that this has dealt with.
 	Advanced func(bytes int64)
 	// Finished gets the outcome of each file.
@@ -157,7 +157,7 @@ func (t *transfer) targetPrefix() string {
 	return commonDir(convert(t.tree.Pairs, func(p Pair) string { return p.Target }))
 }
 
-// run takes the steps from 2 on. The files must be in order, and their items must say which join a wave.
+// run takes the steps from 2 on. The files must be in the order of their places.
 func (t *transfer) run(ctx context.Context, files []*treeFile) error {
 	var size int64
 	for _, f := range files {
@@ -167,7 +167,7 @@ func (t *transfer) run(ctx context.Context, files []*treeFile) error {
 		}
 	}
 	if t.Planned != nil {
-		t.Planned(len(files), size)
+		t.Planned(size)
 	}
 	if t.DryRun {
 		for _, f := range files {
@@ -216,7 +216,7 @@ func (t *transfer) withhold(files []*treeFile) error {
 
 func (t *transfer) divide(files []*treeFile) (waves [][]*treeFile) {
 	for i, f := range files {
-		if i == 0 || (t.ordered && !f.item.JoinsWave && !chaos.Broken(chaos.CopyAllAtOnce)) {
+		if i == 0 || (t.ordered && f.Compare(files[i-1].Place) != 0 && !chaos.Broken(chaos.CopyAllAtOnce)) {
 			waves = append(waves, nil)
 		}
 		waves[len(waves)-1] = append(waves[len(waves)-1], f)

@@ -70,7 +70,7 @@ func (t *transfer) prepareTargets(ctx context.Context, waves [][]*treeFile) erro
 	var markers []kvd.Item
 	for _, it := range old {
 		if outdated[string(it.Key)] && !isSource(string(it.Key)) {
-			markers = appendToWaves(markers, it)
+			markers = append(markers, it)
 		}
 	}
 	if t.failure != nil && len(markers) > 0 { // they could not be written again
@@ -115,7 +115,7 @@ func (t *transfer) listTargets(ctx context.Context, files []*treeFile) ([]kvd.It
 			keys[key] = true
 		}
 	}
-	items, err := t.to.findKeys(ctx, slices.Collect(maps.Keys(keys)), t.ordered)
+	items, err := t.to.inWriteOrder(ctx, t.to.listKeys(ctx, slices.Collect(maps.Keys(keys))))
 	if errors.Is(err, kvd.ErrDenied) || errors.Is(err, kvd.ErrOriginDenied) {
 		return nil, nil
 	}

@@ -166,7 +166,7 @@ func (t *transfer) checkListing(listed []object.Item, skipped kvd.Skipped) error
 // filesOf returns the files of listed sources. targets has the Tree's Pairs, if any.
 func (t *transfer) filesOf(items []object.OrderedItem, targets map[string][]string) (files []*treeFile) {
 	for _, it := range items {
-		item := t.from.orderedItemOf(it)
+		item := t.from.itemOf(it.Item)
 		source := string(item.Key)
 		names := targets[source]
 		if t.tree.Pairs == nil {
@@ -174,7 +174,6 @@ func (t *transfer) filesOf(items []object.OrderedItem, targets map[string][]stri
 		}
 		for _, target := range names {
 			files = append(files, &treeFile{Pair: Pair{source, target}, Place: it.Place, item: item})
-			item.JoinsWave = true
 		}
 	}
 	return files
@@ -270,7 +269,7 @@ func (t *transfer) deleteSources(ctx context.Context, files []*treeFile) error {
 	for _, f := range files {
 		if !f.ended && copied[f.Source] == nil {
 			copied[f.Source] = f
-			items = appendToWaves(items, f.item)
+			items = append(items, f.item)
 		}
 	}
 	if len(items) == 0 {
@@ -305,11 +304,4 @@ func (t *transfer) beforeDelete() error {
 		t.BeforeDelete = nil
 	}
 	return err
-}
-
-// appendToWaves adds an item to a selection from an ordered listing. If the item before it in its wave has been
-// left out, the item must not join an earlier wave.
-func appendToWaves(items []kvd.Item, it kvd.Item) []kvd.Item {
-	it.JoinsWave = it.JoinsWave && len(items) > 0 && items[len(items)-1].WriteOrder == it.WriteOrder
-	return append(items, it)
 }

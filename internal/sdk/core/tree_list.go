@@ -68,33 +68,15 @@ func (c *Client) listKeys(ctx context.Context, keys []string) object.Pages {
 	}
 }
 
-// findKeys describes those of some keys that exist. If inOrder is set, the result is like that of
-// [Client.ListInWriteOrder].
-func (c *Client) findKeys(ctx context.Context, keys []string, inOrder bool) ([]kvd.Item, error) {
-	found, err := collect(c.listKeys(ctx, keys))
-	if err != nil {
-		return nil, err
-	}
-	if !inOrder {
-		return convert(found, c.itemOf), nil
-	}
-	ordered, err := c.objects.InWriteOrder(ctx, found)
-	return convert(ordered, c.orderedItemOf), err
-}
-
-// collect returns the items of all pages.
-func collect(pages object.Pages) (items []object.Item, _ error) {
+// inWriteOrder returns the items of a listing as [Client.ListInWriteOrder] does.
+func (c *Client) inWriteOrder(ctx context.Context, pages object.Pages) ([]kvd.Item, error) {
+	var listed []object.Item
 	for page, err := range pages {
 		if err != nil {
 			return nil, err
 		}
-		items = append(items, page...)
+		listed = append(listed, page...)
 	}
-	return items, nil
-}
-
-func (c *Client) orderedItemOf(it object.OrderedItem) kvd.Item {
-	item := c.itemOf(it.Item)
-	item.JoinsWave = it.JoinsWave
-	return item
+	ordered, err := c.objects.InWriteOrder(ctx, listed)
+	return convert(ordered, func(it object.OrderedItem) kvd.Item { return c.itemOf(it.Item) }), err
 }

@@ -51,9 +51,6 @@ func (t *transfer) uploadTree(ctx context.Context) error {
 		return object.PlacedFile{Key: f.Target, ModTime: f.item.ModTime, Place: &f.Place}
 	}))
 	slices.SortStableFunc(files, func(a, b *treeFile) int { return a.Compare(b.Place) })
-	for i := 1; i < len(files); i++ {
-		files[i].item.JoinsWave = files[i].Compare(files[i-1].Place) == 0
-	}
 	return t.run(ctx, files)
 }
 

@@ -45,25 +45,13 @@ func (c *Client) Timeline() kvd.Timeline {
 // in the reverse, never leaves the origin with a marker that lacks the files written before it.
 //
 // Objects of which the cluster has no record are placed by their time in the origin, and the write IDs in
-// kvd's metadata break ties. Another program's objects have no such IDs. Items whose order remains unknown
-// have the same [kvd.Item.WriteOrder], which here counts from 1. So do the items of a wave, which kvd has
-// recorded as written concurrently.
+// kvd's metadata break ties. The items of a wave have the same [kvd.Item.WriteOrder], which here counts from 1.
 //
-// If include is not nil, it selects the keys to return. ListInWriteOrder also describes the names under
-// prefix that the listing omits, which a copy would leave behind.
-func (c *Client) ListInWriteOrder(
-	ctx context.Context, prefix []byte, include func(key []byte) bool,
-) ([]kvd.Item, kvd.Skipped, error) {
+// ListInWriteOrder also describes the names under prefix that the listing omits.
+func (c *Client) ListInWriteOrder(ctx context.Context, prefix []byte) ([]kvd.Item, kvd.Skipped, error) {
 	var skipped kvd.Skipped
-	listed, err := collect(c.listPrefix(ctx, string(prefix), &skipped))
-	if err != nil {
-		return nil, skipped, err
-	}
-	if include != nil {
-		listed = slices.DeleteFunc(listed, func(it object.Item) bool { return !include(c.ownKey(it.Key)) })
-	}
-	ordered, err := c.objects.InWriteOrder(ctx, listed)
-	return convert(ordered, c.orderedItemOf), skipped, err
+	items, err := c.inWriteOrder(ctx, c.listPrefix(ctx, string(prefix), &skipped))
+	return items, skipped, err
 }
 
 // OrderedByCommit makes a large new value reach the origin after all changes that precede its commit, and not

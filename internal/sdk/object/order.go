@@ -57,12 +57,10 @@ type keyWriteIDs struct {
 type OrderedItem struct {
 	Item
 	Place
-	JoinsWave bool // see kvd.Item
 }
 
 // InWriteOrder returns listed items from the oldest to the newest, but with likely markers delayed (markers.go). It
-// sets each item's WriteOrder to its rank. Items get the same rank if they are in one wave (waves.go), or if their
-// relative order is unknown.
+// sets each item's WriteOrder to its rank. Items get the same rank if they are in one wave (waves.go).
 func (ns *Namespace) InWriteOrder(ctx context.Context, items []Item) ([]OrderedItem, error) {
 	writes := make([]writtenItem, len(items))
 	for i, item := range items {
@@ -78,8 +76,7 @@ func (ns *Namespace) InWriteOrder(ctx context.Context, items []Item) ([]OrderedI
 	return placeUnrecorded(rank(writes)), nil
 }
 
-// placeUnrecorded delays the likely markers among ranked items. Items without a recorded order form a wave if they
-// then have the same place.
+// placeUnrecorded delays the likely markers among ranked items, and ranks the items again.
 func placeUnrecorded(items []OrderedItem) []OrderedItem {
 	files := make([]PlacedFile, len(items))
 	for i := range items {
@@ -91,32 +88,26 @@ func placeUnrecorded(items []OrderedItem) []OrderedItem {
 	slices.SortStableFunc(items, func(a, b OrderedItem) int { return a.Compare(b.Place) })
 	var order uint64
 	for i := range items {
-		it := &items[i]
-		switch {
-		case i == 0 || it.Compare(items[i-1].Place) != 0:
+		if i == 0 || items[i].Compare(items[i-1].Place) != 0 {
 			order++
-		case !it.Recorded && !items[i-1].Recorded:
-			it.JoinsWave = true
 		}
-		it.WriteOrder = order
+		items[i].WriteOrder = order
 	}
 	return items
 }
 
-// rank returns the items of sorted writes, with their ranks and waves.
+// rank returns the items of sorted writes, with their ranks.
 func rank(writes []writtenItem) []OrderedItem {
 	items := make([]OrderedItem, len(writes))
 	var order uint64
 	var current wave
 	for i, w := range writes {
-		joins := current.join(w.span)
-		if !joins {
+		items[i] = OrderedItem{Item: w.Item, Place: Place{Recorded: w.hasID || w.hasRecord()}}
+		isTie := i > 0 && !items[i-1].Recorded && !items[i].Recorded && compareWrites(writes[i-1], w) == 0
+		if i == 0 || (!isTie && !current.join(w.span)) {
 			current = newWave(w.span)
-		}
-		if i == 0 || (!joins && compareWrites(writes[i-1], w) != 0) {
 			order++
 		}
-		items[i] = OrderedItem{Item: w.Item, Place: Place{Recorded: w.hasID || w.hasRecord()}, JoinsWave: joins}
 		items[i].WriteOrder = order
 	}
 	return items

@@ -289,7 +289,7 @@ func TestCopyFromAReaderKeepsTheRecordedOrder(t *testing.T) {
 
 		_, err := writer.CopyTree(t.Context(), reader, core.Tree{Source: "step/", Target: "best/"}, core.TreeOptions{})
 		require.NoError(t, err)
-		items, _, err := writer.ListInWriteOrder(t.Context(), []byte("best/"), nil)
+		items, _, err := writer.ListInWriteOrder(t.Context(), []byte("best/"))
 		require.NoError(t, err)
 		require.Equal(t, "best/DONE", string(items[len(shardNames)].Key))
 		require.EqualValues(t, 2, items[len(shardNames)].WriteOrder, "the shards form one wave")
@@ -316,7 +316,7 @@ func TestUploadOfADatasetTakesFewWavesAndRewritesLittle(t *testing.T) {
 			return slices.Compact(slices.Sorted(slices.Values(w.takeChanges())))
 		}
 		require.Len(w, upload(), classes*samples)
-		items, _, err := w.client.ListInWriteOrder(w.Context(), []byte("data/"), nil)
+		items, _, err := w.client.ListInWriteOrder(w.Context(), []byte("data/"))
 		require.NoError(w, err)
 		require.EqualValues(w, 2, items[len(items)-1].WriteOrder)
 

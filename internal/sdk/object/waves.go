@@ -114,7 +114,7 @@ func (ns *Namespace) DeleteNewestFirst(
 // cutNewestWave divides items into the last wave and all before it.
 func cutNewestWave(items []kvd.Item) (older, newest []kvd.Item) {
 	start := max(len(items)-1, 0)
-	for start > 0 && (items[start].JoinsWave || chaos.Broken(chaos.DeleteAllAtOnce)) {
+	for start > 0 && (items[start].WriteOrder == items[start-1].WriteOrder || chaos.Broken(chaos.DeleteAllAtOnce)) {
 		start--
 	}
 	return items[:start], items[start:]

@@ -15,6 +15,7 @@ func TestWavesHoldOnlyConcurrentWrites(t *testing.T) {
 	random := rand.New(rand.NewPCG(testutil.Seed(t), 0))
 	writes := make([]writtenItem, 5000)
 	for i := range writes {
+		writes[i].hasID = true
 		if random.IntN(20) > 0 {
 			// The origin's times need not follow the log exactly.
 			committed := uint64(100 + i + random.IntN(4))
@@ -23,13 +24,15 @@ func TestWavesHoldOnlyConcurrentWrites(t *testing.T) {
 		}
 	}
 	var wave []origin.WriteSpan
-	for i, item := range rank(writes) {
+	items := rank(writes)
+	for i, item := range items {
+		joins := i > 0 && item.WriteOrder == items[i-1].WriteOrder
 		span := writes[i].span
 		isOrdered := func(other origin.WriteSpan) bool {
 			return span.Log != other.Log || other.Committed <= span.Began || span.Committed <= other.Began
 		}
-		require.Equal(t, i > 0 && !slices.ContainsFunc(wave, isOrdered), item.JoinsWave, "%v after %v", span, wave)
-		if !item.JoinsWave {
+		require.Equal(t, i > 0 && !slices.ContainsFunc(wave, isOrdered), joins, "%v after %v", span, wave)
+		if !joins {
 			wave = nil
 		}
 		wave = append(wave, span)

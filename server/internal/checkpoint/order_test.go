@@ -19,7 +19,7 @@ import (
 func writeOrder(s *servertest.BucketFixture, cfg core.Config) (keys, recorded []string) {
 	c := s.Open(cfg)
 	defer c.Close()
-	items, _, err := c.ListInWriteOrder(s.Ctx, nil, nil)
+	items, _, err := c.ListInWriteOrder(s.Ctx, nil)
 	require.NoError(s.T, err)
 	for _, item := range items {
 		keys = append(keys, string(item.Key))

@@ -159,7 +159,7 @@ func (w *waveFixture) holdUploads() (release func()) {
 func (w *waveFixture) flush() { require.NoError(w, w.job.Flush(w.ctx, nil, nil)) }
 
 func (w *waveFixture) list(prefix string) []kvd.Item {
-	items, _, err := w.job.ListInWriteOrder(w.ctx, []byte(prefix), nil)
+	items, _, err := w.job.ListInWriteOrder(w.ctx, []byte(prefix))
 	require.NoError(w, err)
 	return items
 }
@@ -167,8 +167,9 @@ func (w *waveFixture) list(prefix string) []kvd.Item {
 // waves returns the names under prefix, with a bar between waves.
 func (w *waveFixture) waves(prefix string) string {
 	var text strings.Builder
-	for i, item := range w.list(prefix) {
-		if i > 0 && !item.JoinsWave {
+	items := w.list(prefix)
+	for i, item := range items {
+		if i > 0 && item.WriteOrder != items[i-1].WriteOrder {
 			text.WriteString("|")
 		}
 		text.Write(item.Key[len(prefix):])
