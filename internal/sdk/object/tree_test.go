@@ -339,6 +339,7 @@ func TestUploadWithholdsTheMarkerOfAFileThatFails(t *testing.T) {
 }
 
 func TestOverwriteDeletesAnOldMarkerThatTheSourceLacks(t *testing.T) {
+	testutil.Slow(t)
 	withTrees(t, func(w *treeFixture) {
 		for round := range 12 {
 			marker := object.MarkerNames[w.rng.IntN(len(object.MarkerNames))]
@@ -384,6 +385,7 @@ func TestOverwriteDeletesAnOldMarkerThatTheSourceLacks(t *testing.T) {
 }
 
 func TestUploadKeepsAMarkerThatItDoesNotOutdate(t *testing.T) {
+	testutil.Slow(t)
 	withTrees(t, func(w *treeFixture) {
 		w.save("step/", ".metadata", "old")
 		w.takeChanges()
