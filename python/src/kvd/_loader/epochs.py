@@ -63,7 +63,7 @@ class EpochCheck:
         self,
         groups: Mapping[str, dist.ProcessGroup],
         store: Any = None,
-        wait: Callable[[], None] = lambda: None,
+        wait: Callable[[], None] | None = None,
     ) -> None:
         self._groups = groups
         self._store = store
@@ -111,7 +111,8 @@ class EpochCheck:
         """
         if self._claims:
             if self._sequence_numbers() != self._numbers_at_claims:
-                self._wait()
+                if self._wait:
+                    self._wait()
                 self._verify_claims()
             elif is_end or self._postponements == _INTERVAL:
                 self._verify_claims()
