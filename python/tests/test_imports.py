@@ -10,19 +10,20 @@ from pathlib import Path
 import kvd
 
 PACKAGE = Path(kvd.__file__).parent
-PUBLIC = ["__init__", "fsspec", "index", "lightning", "torch", "transformers"]
+PUBLIC = ["__init__", "fsspec", "index", "lightning", "pickles", "torch", "transformers"]
 
 # The private files and directories at the top of the package, and what each of them may import.
 COMMON = {"_errors", "_base", "_types"}
 LAYERS = {
     "_moved": set(),
+    "_pickles": set(),
     "_errors": set(),
     "_base": {"_errors"},
     "_types": {"_errors", "_base"},
     "_agent": COMMON,
     "_computed": COMMON | {"_agent"},
     "_client": COMMON | {"_agent", "_computed"},
-    "_datasets": COMMON | {"_agent", "_client"},
+    "_datasets": COMMON | {"_agent", "_client", "_pickles"},
     "_indexer": COMMON | {"_agent", "_client", "_datasets"},
     "_loader": COMMON | {"_agent", "_client", "_datasets"},
     "_frameworks": COMMON | {"_loader"},

@@ -7,7 +7,7 @@
 `kvd.torch` provides PyTorch datasets, and `kvd.fsspec` handles `kvd://namespace/key` URLs.
 """
 
-from . import _moved  # noqa: F401 (for stored pickles)
+from . import _moved, _pickles, pickles  # noqa: F401 (for stored pickles)
 from ._agent.files import Reader, Writer
 from ._agent.lock import Lock
 from ._base.compat import package_version as _package_version
@@ -107,3 +107,5 @@ __all__ = [
     "Writer",
     "WrongClusterError",
 ]
+
+_pickles.publish(__name__)

@@ -1,8 +1,6 @@
 """Lets `pickle` find the classes of the modules that have moved.
 
-A pickle names the module of each class and function in it. Users store such pickles, often without
-knowing it. For example, Lightning's `save_hyperparameters` puts a dataset or a client into every
-checkpoint, and none of that checkpoint would load if one of the modules were missing.
+The pickles of kvd 0.3 and earlier name private modules, and users have them in their checkpoints.
 """
 
 import importlib
@@ -10,7 +8,7 @@ import sys
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-# Add a line when you move a module that the pickle of a public object names. Never remove a line.
+# Add a line when you move a module that such a pickle names. Never remove a line.
 _MODULES = {
     "kvd._compute": "kvd._computed.compute",
     "kvd._connection": "kvd._agent.connection",

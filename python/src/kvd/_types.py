@@ -1,7 +1,6 @@
 """Argument and result types, and their conversion to and from the agent's encoding."""
 
-from __future__ import annotations
-
+# The annotations are not postponed, because they would be looked up in the module kvd.
 import contextlib
 import json
 import operator
@@ -220,7 +219,7 @@ def encode_keys(keys: Iterable[Key]) -> Iterable[bytes]:
     return map(encode_key, keys)
 
 
-def encode_value(value: Memory) -> memoryview:
+def encode_value(value: "Memory") -> memoryview:
     """Return the bytes of `value` in C order, without a copy if they are contiguous."""
     if is_tensor(value):
         return for_reading(value)

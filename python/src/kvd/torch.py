@@ -10,6 +10,7 @@ Importing this module changes nothing in PyTorch.
 
 from typing import TYPE_CHECKING
 
+from . import _pickles
 from ._base.lazy import importer
 from ._datasets.dataset import Dataset
 from ._datasets.file_datasets import JsonLinesDataset, ParquetDataset, TarDataset, TokenDataset
@@ -53,3 +54,5 @@ __all__ = [
     "save_safetensors",
     "stream_safetensors",
 ]
+
+_pickles.publish(__name__)

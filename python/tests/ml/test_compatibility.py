@@ -1,28 +1,35 @@
 """What earlier versions have stored. Package fixtures, in Go, has the rules for these files."""
 
 import gzip
+import io
 import json
 import os
 import pickle
 import shlex
 import shutil
+import typing
 from itertools import islice
 from pathlib import Path
 
+import fsspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import torch
+from PIL import Image
 
 import kvd
 import kvd.index
 from archives import tar_of
 from kvd._base.compat import COMPUTED_VALUE, LOADER_STATE, SAMPLE_INDEX
 from kvd._computed.encoding import decode, encode
+from kvd._pickles import PARTS
 from kvd.torch import (
     DataLoader,
     Dataset,
+    GroupedDataset,
+    ImageFolder,
     JsonLinesDataset,
     Mixture,
     ParquetDataset,
@@ -153,18 +160,85 @@ def test_unsupported_states(tmp_path):
                 stateful.load_state_dict(state)
 
 
-def test_pickles(tmp_path):
+def pickled_objects(directory):
+    """Return each kind of client, dataset and loader, after it has been used."""
+    index = install(INDEXES, directory)
+    client = kvd.Client(URL)
+    images = directory / "images"
+    (images / "cat").mkdir(parents=True)
+    for name in "0.png", ".hidden.png":
+        Image.new("L", (2, 2)).save(images / "cat" / name)
+    tokens = TokenDataset(URL, "d", length=8, dtype="uint16")
+    grouped = GroupedDataset(tokens, [[0, 1], [2]])
+    datasets = {
+        "objects": Dataset(URL),
+        "keys": Dataset(URL, ["a.jsonl"]),
+        "visible": Dataset(f"file://{images}"),
+        "images": ImageFolder(f"file://{images}"),
+        "tar": TarDataset(URL, "c", index=index),
+        "lines": JsonLinesDataset(URL, "a", index=index),
+        "compressed": JsonLinesDataset(URL, "b", index=index),
+        "parquet": ParquetDataset(URL, keys="e", index=index),
+        "tokens": tokens,
+        "grouped": grouped,
+        "subset": torch.utils.data.Subset(tokens, [3, 1]),
+        "mixture": Mixture([tokens, grouped], [3, 1], samples=20),
+    }
+    objects = datasets | {
+        "client": client,
+        "view": client.at(),
+        "info": client.stat("a.jsonl"),
+        "stats": client.stats(),
+        "error": kvd.NotFoundError("missing"),
+        "fs": fsspec.filesystem("kvd"),
+        "reader": kvd.torch.StorageReader(URL),
+        "writer": kvd.torch.StorageWriter(URL),
+        "checkpoints": kvd.torch.Checkpoints(URL),
+        "unbatched loader": DataLoader(tokens, None),
+        "persistent loader": DataLoader(tokens, num_workers=1, persistent_workers=True),
+        "local loader": DataLoader(datasets["objects"], shuffle=True, local=True),
+        "windowed loader": DataLoader(Mixture([tokens, datasets["tar"]]), shuffle=True, window=800),
+    }
+    for name, dataset in datasets.items():
+        loader = DataLoader(dataset, 2, shuffle=True, collate_fn=len)
+        assert sum(loader) == len(dataset)
+        objects[f"loader of {name}"] = loader
+    return objects
+
+
+def test_pickles_have_only_public_names(tmp_path):
+    names = set()
+
+    class Unpickler(pickle.Unpickler):
+        def find_class(self, module, name):
+            names.add(f"{module}.{name}")
+            return super().find_class(module, name)
+
+    pickled = pickle.dumps(pickled_objects(tmp_path))
+    loaded = Unpickler(io.BytesIO(pickled)).load()
+    assert list(loaded["parquet"]) == list(loaded["compressed"]) == ROWS
+    assert {name for name in names if name.startswith("kvd.") and "._" in name} == set()
+    for name in PARTS:
+        assert getattr(kvd.pickles, name).__module__ == "kvd.pickles"
+    assert typing.get_type_hints(kvd.Change)["old"] == kvd.Info | None
+
+
+@pytest.mark.parametrize("name", ["objects.pickle.gz", "objects-2.pickle.gz"])
+def test_pickles(tmp_path, name):
     """A checkpoint may hold these objects, and none of it loads if one of their classes is missing.
 
-    Commit 73750470b wrote the fixture, which has each kind of client, dataset and loader.
+    The first fixture names private modules. Both have each kind of client, dataset and loader.
     """
+    if ADDING and not (FIXTURES / name).exists():
+        (FIXTURES / name).write_bytes(gzip.compress(pickle.dumps(pickled_objects(tmp_path))))
     install(INDEXES, tmp_path)
-    stored = pickle.loads(gzip.decompress((FIXTURES / "objects.pickle.gz").read_bytes()))
+    stored = pickle.loads(gzip.decompress((FIXTURES / name).read_bytes()))
+    stored = pickle.loads(pickle.dumps(stored))  # as when a resumed job saves a checkpoint
     assert stored["client"].get("d.bin") == (tmp_path / "data/d.bin").read_bytes()
     assert stored["fs"].size(f"kvd://{URL}/a.jsonl") == stored["info"].size
     assert stored["images"].classes == ["cat"]
-    for name in "tar", "lines", "compressed", "parquet":
-        assert len(stored[name]) == len(ROWS), name
+    for dataset in "tar", "lines", "compressed", "parquet":
+        assert len(stored[dataset]) == len(ROWS), dataset
 
 
 def test_computed_values():
@@ -173,5 +247,5 @@ def test_computed_values():
     newest = want | {"text": "é", "flag": True, "count": -1, "reward": 0.5, "phase": 1j}
     for path in fixtures(pattern, COMPUTED_VALUE, lambda path: path.write_bytes(encode(newest))):
         value = want if path.name == pattern.format(1) else newest
-        assert repr(decode(b"key", path.read_bytes(), "cpu")) == repr(value)
+        assert repr(decode(b"key", path.read_bytes())) == repr(value)
         assert encode(value) == path.read_bytes(), "older jobs read all but numbers and strings"

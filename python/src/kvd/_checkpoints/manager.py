@@ -69,6 +69,8 @@ class Checkpoints:
             its interrupted saves are deleted in any case.
     """
 
+    __module__ = "kvd.torch"
+
     def __init__(self, url: str | Client, keep: int | None = None) -> None:
         if keep is not None:
             require_positive(keep=keep)

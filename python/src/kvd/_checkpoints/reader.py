@@ -58,6 +58,8 @@ class StorageReader(storage.StorageReader):
             that is passed to DCP replaces it.
     """
 
+    __module__ = "kvd.torch"
+
     def __init__(self, url: str | Client, path: str | os.PathLike[str] = "") -> None:
         self._prefix = directory.prefix_of(path)
         self._client = directory.connect(url, writable=False)

@@ -71,6 +71,8 @@ class StorageWriter(storage.StorageWriter):
             that is passed to DCP replaces it.
     """
 
+    __module__ = "kvd.torch"
+
     # With the methods of the same names, these make the writer DCP's `AsyncStager`.
     _synchronize_after_execute = False
     should_synchronize_after_execute = False

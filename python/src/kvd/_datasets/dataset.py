@@ -128,8 +128,6 @@ class Dataset(torch.utils.data.Dataset[T], BaseDataset):
             table, or the _temporary/ directory of an unfinished Spark job.
     """
 
-    __module__ = "kvd.torch"
-
     def __init__(
         self,
         url: str | Client,

@@ -171,8 +171,6 @@ class TarDataset(_IndexedDataset[T]):
             not match its index.
     """
 
-    __module__ = "kvd.torch"
-
     _format = TAR
 
     def _decode(self, where: EncodedRange, view: memoryview) -> Any:
@@ -192,8 +190,6 @@ class JsonLinesDataset(_IndexedDataset[T]):
     Reading such a line raises `BadSampleError`. The arguments and the other errors are the same as
     for `TarDataset`, except that `views` has no effect.
     """
-
-    __module__ = "kvd.torch"
 
     _format = JSON_LINES
 
@@ -242,8 +238,6 @@ class ParquetDataset(_IndexedDataset[T]):
         FormatError: Two files conflict in one of the selected columns. Reading a sample also raises
             this error if the copy of its file is damaged.
     """
-
-    __module__ = "kvd.torch"
 
     _format = PARQUET
 
@@ -332,8 +326,6 @@ class TokenDataset(_FileDataset[T]):
             are checked for compression and for well-known headers, and its type is checked against
             the metadata of Megatron or datatrove.
     """
-
-    __module__ = "kvd.torch"
 
     _source: TokenSamples
 

@@ -64,8 +64,6 @@ class ImageFolder(Dataset[tuple[Any, Any]]):
             directories of train/.
     """
 
-    __module__ = "kvd.torch"
-
     extensions = (".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp")
 
     classes: list[str]

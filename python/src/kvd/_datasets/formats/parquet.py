@@ -30,6 +30,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from ..._errors import BadSampleError, Error
+from ..._pickles import rename_parts
 from .schema import Schema, Types, column_types, is_list, is_number, storage_of, unsafe_casts
 
 _READ_SIZE = 256 << 10  # for each column; without it, pyarrow reads whole row groups
@@ -345,3 +346,6 @@ def _arrow_errors() -> Iterator[None]:
         raise  # from reading the file, which may succeed later
     except (pa.ArrowException, OSError, TypeError) as error:
         raise ValueError(" ".join(str(error).split())) from None
+
+
+rename_parts()

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import zstandard
 
+from ..._pickles import rename_parts
+
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
@@ -76,3 +78,6 @@ def _decompress_frames(file: BinaryIO) -> Iterator[bytes]:
             raise ValueError(str(error)) from None
     if not frame.eof:
         raise ValueError("the file is truncated")
+
+
+rename_parts()
