@@ -29,7 +29,7 @@ func TestUpgradeRefusesVersion02(t *testing.T) {
 		runs := c.dial(t, func(cfg *core.Config) { cfg.Namespace = "runs" })
 		_, err := runs.WriteHistory(t.Context(), []byte("step-2/"))
 		require.ErrorIs(t, err, kvd.ErrIncompatible)
-		_, _, err = runs.ListInWriteOrder(t.Context(), []byte("step-1/"), nil)
+		_, _, err = runs.ListInWriteOrder(t.Context(), []byte("step-1/"))
 		require.ErrorIs(t, err, kvd.ErrIncompatible)
 
 		features := c.dial(t, func(cfg *core.Config) {
