@@ -8,7 +8,7 @@ a client into every checkpoint, and none of that checkpoint loads if one of the 
 import importlib
 import sys
 from types import FunctionType
-from typing import Any
+from typing import Any, ForwardRef
 
 # The names in kvd.pickles, and where their objects are today. Never remove or change a name.
 PARTS = {
@@ -86,12 +86,22 @@ def find_part(name: str) -> Any:
     return getattr(importlib.import_module(module), attribute)
 
 
+def _move(public: Any, module: str) -> None:
+    if isinstance(public, type):
+        # Postponed annotations of a class would otherwise be looked up in its new module.
+        annotations = vars(public).get("__annotations__", {})
+        for name, text in annotations.items():
+            if isinstance(text, str):
+                annotations[name] = ForwardRef(text, module=public.__module__)
+    public.__module__ = module
+
+
 def publish(module: str) -> None:
     """Rename what a public module exports, and the parts that have been imported along with it."""
     attributes = vars(sys.modules[module])
     for name in attributes["__all__"]:
         if isinstance(attributes.get(name), type | FunctionType):
-            attributes[name].__module__ = module
+            _move(attributes[name], module)
     rename_parts()
 
 

@@ -221,6 +221,7 @@ def test_pickles_have_only_public_names(tmp_path):
     for name in PARTS:
         assert getattr(kvd.pickles, name).__module__ == "kvd.pickles"
     assert typing.get_type_hints(kvd.Change)["old"] == kvd.Info | None
+    assert typing.get_type_hints(kvd.Writer)
 
 
 @pytest.mark.parametrize("name", ["objects.pickle.gz", "objects-2.pickle.gz"])
