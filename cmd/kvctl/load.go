@@ -36,7 +36,8 @@ Requires read and write permission.
 In a bucket, likely completion markers arrive after the rest of their directory,
 and only if no file has failed. Those are .metadata, _SUCCESS,
 commit_success.txt and the newest file of each directory. If a file is replaced,
-the old markers above it are deleted first.` + uploadHelp,
+the old markers above it are deleted first. The files of an archive get no such
+order, so unpack a checkpoint before you load it.` + uploadHelp,
 		Example: `  kvctl load ./imagenet/train --prefix train/
   kvctl load shard-000.tar --prefix s3://bucket/extracted
   zcat shard-*.tar.gz | kvctl load -`,
