@@ -24,8 +24,7 @@ import (
 //
 // In a namespace with an origin, the keys are copied in the order of their writes, so that a
 // completion marker follows its checkpoint. If the call replaces keys, it first deletes those of
-// its later targets that may mark them as complete, and any old ".metadata", "_SUCCESS" or
-// "commit_success.txt" above them under dst.
+// its later targets that may mark them as complete.
 func (c *Client) CopyPrefix(ctx context.Context, src, dst []byte, opts ...WriteOption) (copied int64, err error) {
 	return c.transfer(ctx, "Copy", c.core.CopyTree, src, dst, core.UnambiguousPrefix, opts)
 }

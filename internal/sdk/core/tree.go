@@ -28,7 +28,7 @@ import (
 //     otherwise so that likely markers are last.
 //  2. It compares the targets that exist with their sources, and keeps those that are equal and in order
 //     (tree_compare.go). That is how a repeated call resumes.
-//  3. It deletes what may be the marker of a file which it is about to replace.
+//  3. It deletes the targets that may be the marker of a file which it is about to replace.
 //  4. It writes one wave after the other. If a file fails, no further wave begins.
 //  5. A rename waits until the copies are as safe as their sources, and deletes the sources in the reverse order. It
 //     deletes only the versions that it has copied.
@@ -112,9 +112,8 @@ type transfer struct {
 	tree     Tree
 	renames  bool
 
-	ordered   bool   // the files are written in waves
-	targetDir string // the longest directory that contains all targets
-	// isNew reports whether targetDir was empty when the transfer began.
+	ordered bool // the files are written in waves
+	// isNew reports whether the directory of the targets was empty when the transfer began.
 	isNew func() bool
 
 	mu      sync.Mutex // also serializes the functions of TreeOptions
@@ -129,19 +128,19 @@ type treeFile struct {
 	item kvd.Item // describes the source; once it has been copied, Version is that of the copied value
 
 	old      *kvd.Item // the target, if it exists
+	equal    bool      // old is what the transfer would write
 	replaces bool      // old has other contents
-	keep     bool      // old is what the transfer would write, and in order
+	keep     bool      // old is equal, and in order
 	ended    bool      // the file has been passed to Finished
 }
 
 // begin starts the work that need not wait for the sources. The caller must call the result before it returns.
 func (t *transfer) begin(ctx context.Context) (wait func()) {
-	t.targetDir = dirset.Dir(t.targetPrefix())
 	var isEmpty bool
 	listed := make(chan struct{})
 	go func() {
 		defer close(listed)
-		isEmpty = t.to.isEmpty(ctx, t.targetDir)
+		isEmpty = t.to.isEmpty(ctx, dirset.Dir(t.targetPrefix()))
 	}()
 	t.isNew = func() bool {
 		<-listed

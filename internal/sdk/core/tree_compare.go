@@ -24,9 +24,6 @@ import (
 // an old marker would be older than its new data, and so be deleted last. A target is therefore written again if
 // any file that it depends on is. If such a file is replaced, the target is even deleted first, because it would
 // mark a mixture of two checkpoints as complete.
-//
-// For the same reason, the transfer deletes an old marker that its sources lack. Nothing writes that marker again,
-// so it must have one of object.MarkerNames, and must not lie above the directory of the targets.
 
 // blockSize is the number of bytes that a transfer reads at a time.
 const blockSize = 256 << 10
@@ -55,18 +52,11 @@ func (t *transfer) prepareTargets(ctx context.Context, waves [][]*treeFile) erro
 		}
 		return nil
 	})
-	if err != nil || copyOptions(t.Write).IfAbsent {
+	if err != nil {
 		return err
 	}
 	outdated := t.chooseTargets(waves)
-	for _, f := range files {
-		for _, key := range t.markersAbove(f) {
-			if _, isTarget := outdated[key]; !isTarget && byKey[key] != nil && f.outdates(byKey[key]) {
-				outdated[key] = true
-			}
-		}
-	}
-	isSource := t.sourceTest(convert(files, func(f *treeFile) Pair { return f.Pair }))
+	isSource := t.sourceTest(t.tree.Pairs)
 	var markers []kvd.Item
 	for _, it := range old {
 		if outdated[string(it.Key)] && !isSource(string(it.Key)) {
@@ -79,57 +69,28 @@ func (t *transfer) prepareTargets(ctx context.Context, waves [][]*treeFile) erro
 	return t.to.DeleteNewestFirst(ctx, markers, func(kvd.Item) { t.advance(0) })
 }
 
-// markersAbove returns the keys that a well-known marker of a file's target could have, if the transfer may delete it.
-func (t *transfer) markersAbove(f *treeFile) (keys []string) {
-	if !t.to.WritesBack() {
-		return nil
-	}
-	for _, dir := range dirset.Ancestors(f.Target) {
-		for _, name := range object.MarkerNames {
-			if len(dir) >= len(t.targetDir) && len(t.to.prefix)+len(dir+name) <= kvd.MaxKeySize {
-				keys = append(keys, dir+name)
-			}
-		}
-	}
-	return keys
-}
-
-// outdates reports whether writing f would leave a marker above other data than it was written for.
-func (f *treeFile) outdates(marker *kvd.Item) bool {
-	if !f.replaces || marker.WriteOrder < f.old.WriteOrder {
-		return false
-	}
-	// Hosts may each upload a part of one checkpoint. If the source was written between the old file and the marker,
-	// the marker can be the new one, which another host has just stored.
-	return !f.old.ModTime.Before(f.item.ModTime) || marker.ModTime.Before(f.item.ModTime)
-}
-
-// listTargets returns the targets that exist, and the markers above them. A writer that may not list finds none.
+// listTargets returns the targets that exist. A writer that may not list finds none.
 func (t *transfer) listTargets(ctx context.Context, files []*treeFile) ([]kvd.Item, error) {
 	if t.Exclusive || t.isNew() {
 		return nil, nil
 	}
-	keys := map[string]bool{}
-	for _, f := range files {
-		for _, key := range append(t.markersAbove(f), f.Target) {
-			keys[key] = true
-		}
-	}
-	items, err := t.to.inWriteOrder(ctx, t.to.listKeys(ctx, slices.Collect(maps.Keys(keys))))
+	keys := convert(files, func(f *treeFile) string { return f.Target })
+	items, err := t.to.inWriteOrder(ctx, t.to.listKeys(ctx, keys))
 	if errors.Is(err, kvd.ErrDenied) || errors.Is(err, kvd.ErrOriginDenied) {
 		return nil, nil
 	}
 	return items, err
 }
 
-// chooseTargets decides which targets to keep. It reports for each whether to delete it before any is written.
+// chooseTargets decides which targets to keep, and returns the keys of those to delete before any is written.
 func (t *transfer) chooseTargets(waves [][]*treeFile) (outdated map[string]bool) {
 	outdated = map[string]bool{}
+	mayReplace := !copyOptions(t.Write).IfAbsent
 	earlier := map[string]dirState{}
 	for _, wave := range waves {
 		for _, f := range wave {
-			outdated[f.Target] = false
-			if f.old == nil || (!f.Recorded && !f.Delayed) {
+			f.keep = f.equal
+			if f.old == nil || !mayReplace || (!f.Recorded && !f.Delayed) {
 				continue
 			}
 			state := earlier[""]
@@ -158,7 +119,7 @@ func (t *transfer) chooseTargets(waves [][]*treeFile) (outdated map[string]bool)
 	return outdated
 }
 
-// compare sets f.replaces, and sets f.keep if the target is what the transfer would write.
+// compare sets f.equal and f.replaces.
 func (t *transfer) compare(ctx context.Context, f *treeFile) (err error) {
 	if f.old == nil {
 		return nil
@@ -172,10 +133,10 @@ func (t *transfer) compare(ctx context.Context, f *treeFile) (err error) {
 		f.replaces = !same
 	}
 	if err == nil && same {
-		f.keep, err = t.sameAttributes(ctx, f)
+		f.equal, err = t.sameAttributes(ctx, f)
 	}
-	if err == nil && f.keep && f.old.Dirty {
-		f.keep, err = t.isFinished(ctx, f.old)
+	if err == nil && f.equal && f.old.Dirty {
+		f.equal, err = t.isFinished(ctx, f.old)
 	}
 	if errors.Is(err, kvd.ErrNotFound) {
 		return nil // the write reports a source that is gone

@@ -338,79 +338,19 @@ func TestUploadWithholdsTheMarkerOfAFileThatFails(t *testing.T) {
 	})
 }
 
-func TestOverwriteDeletesAnOldMarkerThatTheSourceLacks(t *testing.T) {
-	testutil.Slow(t)
-	withTrees(t, func(w *treeFixture) {
-		for round := range 12 {
-			marker := object.MarkerNames[w.rng.IntN(len(object.MarkerNames))]
-			run := fmt.Sprint(round, "/")
-			tree := core.Tree{Source: run + "step/", Target: run + "best/"}
-			saves := []func(){
-				func() { w.save(tree.Target, marker, "old") },
-				func() { w.save(tree.Source, "DONE", "new") },
-			}
-			w.rng.Shuffle(len(saves), func(i, j int) { saves[i], saves[j] = saves[j], saves[i] })
-			for _, save := range saves {
-				save()
-				w.takeChanges()
-				time.Sleep(time.Minute)
-			}
-			innocent := []string{run + marker, tree.Target + "other/" + marker, tree.Target + "other/a", tree.Target + "END"}
-			for _, key := range innocent {
-				_, err := w.client.Put(w.Context(), []byte(key), nil)
-				require.NoError(w, err)
-			}
-			w.takeChanges()
-			time.Sleep(time.Minute)
-			w.watch(tree.Target + marker)
-			if round%3 == 0 {
-				tree.Source = w.saveLocally("DONE", "new")
-			}
-			w.interrupt(func(ctx context.Context, c *core.Client, o core.TreeOptions) (err error) {
-				switch round % 3 {
-				case 0:
-					_, err = c.UploadTree(ctx, tree, o)
-				case 1:
-					_, err = c.CopyTree(ctx, c, tree, o)
-				case 2:
-					_, err = c.RenameTree(ctx, c, tree, o)
-				}
-				return err
-			})
-			w.takeChanges()
-			require.NotContains(w, w.bucket.Keys(run), tree.Target+marker)
-			require.Subset(w, w.bucket.Keys(run), append(innocent, tree.Target+"DONE", tree.Target+"notes"))
-		}
-	})
-}
-
-func TestUploadKeepsAMarkerThatItDoesNotOutdate(t *testing.T) {
-	testutil.Slow(t)
+// A source without a marker may be a correction of one file, or one host's part of a checkpoint. Nothing would
+// write the marker again, and PyTorch cannot load a checkpoint without its .metadata.
+func TestUploadKeepsAMarkerThatTheSourceLacks(t *testing.T) {
 	withTrees(t, func(w *treeFixture) {
 		w.save("step/", ".metadata", "old")
 		w.takeChanges()
-		local := func(name, contents string) core.Tree {
-			time.Sleep(time.Minute)
-			path := filepath.Join(w.TempDir(), name)
-			require.NoError(w, os.WriteFile(path, []byte(contents), 0o600))
-			require.NoError(w, os.Chtimes(path, time.Time{}, time.Now()))
-			time.Sleep(time.Minute)
-			return core.Tree{Source: filepath.Dir(path), Target: "step/"}
-		}
-		upload := func(why string, tree core.Tree, opts ...core.WriteOption) {
-			_, err := w.client.UploadTree(w.Context(), tree, core.TreeOptions{Write: opts})
-			require.Equal(w, len(opts) > 0, err != nil, "%s: %v", why, err)
-			w.takeChanges()
-			require.Contains(w, w.bucket.Keys("step/"), "step/.metadata", why)
-		}
-		upload("the file is new", local("README", "text"))
-		upload("the file is equal", local("a", "old"))
-		upload("the file was written after the marker", local("notes", "text"))
-		upload("the upload replaces nothing", local("a", "new"), core.IfAbsent())
-
-		part := local("a", "new")
-		upload("the source has the marker", local(".metadata", "new"))
-		upload("another host has stored the part's own marker", part)
+		time.Sleep(time.Minute)
+		path := filepath.Join(w.TempDir(), "a")
+		require.NoError(w, os.WriteFile(path, []byte("corrected"), 0o600))
+		_, err := w.client.UploadTree(w.Context(), core.Tree{Source: filepath.Dir(path), Target: "step/"}, core.TreeOptions{})
+		require.NoError(w, err)
+		w.takeChanges()
+		require.Contains(w, w.bucket.Keys("step/"), "step/.metadata")
 	})
 }
 

@@ -65,8 +65,7 @@ class Trees(Writes):
 
         In a bucket, the keys are copied in the order of their writes, so that a completion marker
         follows its checkpoint. If the call replaces keys, it first deletes those of its later
-        targets that may mark them as complete, and any old `.metadata`, `_SUCCESS` or
-        `commit_success.txt` above them under `destination`.
+        targets that may mark them as complete.
 
         Raises:
             InvalidError: One prefix starts with the other, either is ambiguous as described for
