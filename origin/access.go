@@ -33,7 +33,9 @@ func (o *Origin) CheckAccess(ctx context.Context, dir string) error {
 	if readErr != nil || o.mark.wasReplaced.Load() {
 		return nil
 	}
-	err := o.createMarkAgain(ctx, dir)
+	// The write can change nothing, so it takes no permit. A permit would record that the namespace may
+	// have data that the bucket lacks, and a successor of this cluster would report a possible loss.
+	_, err := o.markAgain(dir).run(ctx, func() {})
 	if errors.Is(err, ErrDenied) || errors.Is(err, ErrFull) {
 		return o.wrap("write", key, err)
 	}

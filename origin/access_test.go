@@ -42,6 +42,10 @@ func TestCheckAccess(t *testing.T) {
 	}
 	o := origin.OpenForTest(t, store, "")
 	o.RequireMark(fixedID, nil)
+	o.RequirePermit(func(context.Context) error {
+		t.Error("the check has asked for a permit, which marks an idle namespace as dirty")
+		return nil
+	})
 
 	require.NoError(t, o.CheckAccess(ctx, ""))
 	require.Zero(t, driver.puts, "a missing mark was created")

@@ -204,23 +204,22 @@ func (o *Origin) refusesOverwrites(ctx context.Context, key string) bool {
 	if !o.mark.overwrite.CompareAndSwap(last, &overwriteTest{began: began}) {
 		return false
 	}
-	refused := errors.Is(o.createMarkAgain(ctx, o.markedDir(key)), ErrChanged)
+	refused := errors.Is(o.attemptWrite(ctx, key, o.markAgain(o.markedDir(key))), ErrChanged)
 	o.mark.overwrite.Store(&overwriteTest{began: began, refused: refused})
 	return refused
 }
 
-// createMarkAgain makes one attempt to create a mark that exists. A store that enforces the condition
+// markAgain returns the operation that creates a mark which exists. A store that enforces the condition
 // answers with ErrChanged.
-func (o *Origin) createMarkAgain(ctx context.Context, dir string) error {
+func (o *Origin) markAgain(dir string) operation {
 	id := o.mark.idOf(dir)
 	w := Write{Key: dir + markKey(id), ID: id, Exclusive: true}
-	create := func(ctx context.Context) error {
+	return o.writeOperation(func(ctx context.Context) error {
 		payload := newPayload(ctx, []byte(markContents))
 		defer payload.revoke()
 		_, err := o.driver.Put(ctx, w, payload)
 		return err
-	}
-	return o.attemptWrite(ctx, w.Key, o.writeOperation(create))
+	})
 }
 
 // locationID identifies the origin's location without showing it.
