@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import tempfile
 import weakref
 from typing import IO, Any
 
@@ -53,6 +54,8 @@ class CachedFile(LocalTempFile):  # type: ignore[misc]
         if "w" in mode:  # an abandoned file of the same path may still flush its buffer
             with contextlib.suppress(FileNotFoundError):
                 os.remove(fn)
+        if "a" in mode and not os.path.exists(fn):  # fsspec fetches it only in some of its calls
+            _fetch(target, target_path, fn)
         super().__init__(fs, path, fn, mode, autocommit, seek, **options)
         upload = self._upload = _Upload(self, target, target_path, client._pool, encode_key(key))
         # A method of this class would hide from `close` whether a destructor has called it.
@@ -96,15 +99,18 @@ class _Upload(saves.AtomicFile):
         self._pid = os.getpid()
         # The identity of the local file, for as long as it may be a fragment.
         self._fragment: os.stat_result | None = os.fstat(self._local.fileno())
-        super().__init__(pool, key, append=file.mode == "ab")
+        # Another writer of the same path replaces the local file, so we keep hold of ours.
+        self._source = io.FileIO(f"/proc/self/fd/{self._local.fileno()}")
+        super().__init__(pool, key, append=False)  # even an append uploads the whole file
         # In a reference cycle, the collector must not close the local file before it is stored.
-        weakref.finalize(self, id, self._local).atexit = False
+        weakref.finalize(self, id, (self._local, self._source)).atexit = False
 
     def _store(self) -> None:
         if self._autocommit:
             self.commit()
         else:
             self._local.close()
+            self._source.close()  # a transaction may have more files than a process can keep open
             io.BufferedIOBase.close(self)
 
     def commit(self) -> None:
@@ -114,7 +120,7 @@ class _Upload(saves.AtomicFile):
             else:
                 self._local.close()
                 self._fragment = None
-                self._fs.put_file(self._local_path, self._path, **self._options)
+                self._fs.put_file(self._source_path(), self._path, **self._options)
             self._stored()
         except BaseException as error:
             self._failed(error)
@@ -128,13 +134,16 @@ class _Upload(saves.AtomicFile):
         self._fragment = None
         self._save.settle()
 
+    def _source_path(self) -> str:
+        return self._local_path if self._source.closed else f"/proc/self/fd/{self._source.fileno()}"
+
     def _upload_unclosed(self) -> None:
         self._local.flush()
         self._fragment = None
         # The exit may have removed the cache's directory by now. It also breaks the imports in
         # fsspec's `open`, which `put_file` would call.
         with (
-            open(f"/proc/self/fd/{self._local.fileno()}", "rb") as source,
+            open(self._source_path(), "rb") as source,
             self._fs._open(self._path, "wb", **self._options) as target,
         ):
             while block := source.read(COPY_BLOCK):
@@ -149,10 +158,21 @@ class _Upload(saves.AtomicFile):
                     os.remove(self._local_path)
         with contextlib.suppress(OSError):  # nobody needs the rest of its buffer
             self._local.close()
+        self._source.close()
         super()._drop()
 
     def _can_store_unclosed(self) -> bool:
-        return self.mode == "ab" or is_absent(self._pool, self.name)
+        return is_absent(self._pool, self.name)
+
+
+def _fetch(fs: Transfers, path: str, local_path: str) -> None:
+    """Copy a file to the cache, unless it does not exist."""
+    # A later append would take a partial copy for the whole file.
+    with tempfile.TemporaryDirectory(dir=os.path.dirname(local_path)) as directory:
+        copy = os.path.join(directory, "copy")
+        with contextlib.suppress(FileNotFoundError):
+            fs.get_file(path, copy)
+            os.replace(copy, local_path)
 
 
 def _behind_caches(fs: AbstractFileSystem, path: str) -> tuple[Any, str]:
