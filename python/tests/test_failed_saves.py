@@ -149,6 +149,30 @@ def test_abandoned_file_behind_a_cache_spares_the_next(fs, cached, path):
     assert fs.cat(path) == cached.cat(path) == b"new"
 
 
+def test_overlapping_files_behind_a_cache(fs, cached, path):
+    whole = cached.open(path, "wb")
+    whole.write(b"whole")
+    with pytest.raises(ZeroDivisionError), cached.open(path, "wb") as fragment:
+        fragment.write(b"fragment")
+        fragment.flush()
+        whole.close()
+        raise ZeroDivisionError
+    assert fs.cat(path) == b"whole"
+
+
+def test_append_behind_a_cache_keeps_the_earlier_bytes(fs, path):
+    def opened():
+        return fsspec.open_files([f"simplecache::kvd://{path}"], "ab")
+
+    with pytest.raises(ZeroDivisionError), opened() as (file,):
+        file.write(b"fragment")
+        raise ZeroDivisionError
+    assert fs.cat(path) == OLD
+    with opened() as (file,):
+        file.write(b"new")
+    assert fs.cat(path) == OLD + b"new"
+
+
 def test_pickled_file_behind_a_cache(fs, cached, path):
     file = cached.open(path, "wb")
     file.write(b"first, ")
@@ -526,6 +550,29 @@ with {workers} as workers:
     assert (result.returncode, result.stdout) == (1, "continued\n"), result.stderr
     assert "the process fails: discarded" in result.stderr
     assert fs.cat(path) == OLD
+
+
+@pytest.mark.parametrize(
+    ("statement", "status"), [("client.put(key, b'whole')", 0), ("client.flush(); os._exit(0)", 1)]
+)
+def test_main_process_imports_kvd_after_a_loss(key, statement, status):
+    script = f"""
+import concurrent.futures, multiprocessing, os
+key = {key!r}
+def save():
+    import kvd
+    file = kvd.Client().open(key, "wb")
+    try: [][0]
+    except IndexError: file.close()
+with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as workers:
+    workers.submit(save).result()
+import kvd
+client = kvd.Client()
+{statement}
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert result.returncode == status, result.stderr
+    assert not status or "InvalidError: discarded" in result.stderr
 
 
 WORKERS_THAT_IMPORT_KVD = """

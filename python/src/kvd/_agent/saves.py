@@ -122,6 +122,7 @@ class _Save:
 
 
 _ledger = Ledger("losses")
+_earlier_ledger = _ledger.of_earlier_workers()
 _next_number = itertools.count().__next__
 _open: dict[_Save, str] = {}  # with the message for the case that nothing ever ends the file
 _lost: dict[_Save, str] = {}
@@ -323,9 +324,10 @@ def _settle(names: set[str], number: int) -> None:
         if save.name in names:
             save.settle()
     with contextlib.suppress(OSError):  # the write has succeeded, even if descriptors have run out
-        for entry, fields in _ledger.read().items():
-            if fields["name"] in names:
-                _ledger.settle(entry)
+        for ledger in filter(None, (_ledger, _earlier_ledger)):
+            for entry, fields in ledger.read().items():
+                if fields["name"] in names:
+                    ledger.settle(entry)
 
 
 def _take_stock(*, has_ended: bool = False) -> list[_Save]:
@@ -338,6 +340,11 @@ def _take_stock(*, has_ended: bool = False) -> list[_Save]:
         for entry, fields in entries.items():
             if has_ended or not fields["is_open"]:
                 _Save.adopt(entry, fields)
+    if _earlier_ledger and _ledger.is_owner:
+        for entry, fields in _earlier_ledger.read().items():
+            if not fields["is_open"]:  # the others are left to _take_over
+                _lost[_Save(fields["name"])] = fields["message"]
+                _earlier_ledger.settle(entry)
     return list(_lost)
 
 

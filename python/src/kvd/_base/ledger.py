@@ -19,6 +19,7 @@ never move, so no lock is needed that a killed child could leave held.
 from __future__ import annotations
 
 import contextlib
+import copy
 import ctypes
 import errno
 import hmac
@@ -48,6 +49,7 @@ class Ledger:
 
     def __init__(self, name: str) -> None:
         self._name = f"kvd-{name}"
+        self._path = ""
         if self._name in _inherited() or processes.is_worker():
             return
         # Some builds of Python lack os.memfd_create.
@@ -74,12 +76,18 @@ class Ledger:
         """
         if self._shared_path() or not processes.is_worker() or self.is_reachable:
             return
-        child = processes.current_child()
-        # Only this program's processes have the key, so no other user can predict the name.
-        digest = hmac.new(child.authkey, b"%d" % child._parent_pid, "sha256").hexdigest()
-        path = f"/dev/shm/{self._name}-{digest[:32]}"
+        path = self._path_under(processes.current_child()._parent_pid)
         if processes.call_at_parent_exit(take_over, path, when=lambda: os.path.exists(path)):
             _inherited()[f"{self._name}-path"] = path
+
+    def of_earlier_workers(self) -> Ledger | None:
+        """Return the ledger of the workers that are older than this one, if there may be any."""
+        path = self._path_under(os.getpid())
+        if not multiprocessing.active_children() and not os.path.exists(path):
+            return None
+        ledger = copy.copy(self)
+        ledger._path = path
+        return ledger
 
     def announce(self) -> None:
         """After `fall_back`, make sure that the parent will look for later entries."""
@@ -120,7 +128,13 @@ class Ledger:
             return {}
 
     def _shared_path(self) -> str:
-        return str(_inherited().get(f"{self._name}-path", ""))
+        return self._path or str(_inherited().get(f"{self._name}-path", ""))
+
+    def _path_under(self, parent_pid: int) -> str:
+        # Only this program's processes have the key, so no other user can predict the name.
+        key = multiprocessing.current_process().authkey
+        digest = hmac.new(key, b"%d" % parent_pid, "sha256").hexdigest()
+        return f"/dev/shm/{self._name}-{digest[:32]}"
 
     def _open(self, mode: str) -> io.FileIO:
         if path := self._shared_path():
