@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -47,27 +48,38 @@ func (b *benchmark) run(ctx context.Context, r *harness.Run) error {
 	if err != nil {
 		return err
 	}
-	r.PrintWorstFirst()
-	type row struct{ task, build string }
-	results := map[row]*harness.Result{}
-	_, err = harness.Alternate(b.rounds, []string{harness.KVD, baseline}, func(build string) (float64, error) {
+	builds := []string{harness.KVD, baseline}
+	rounds, err := harness.Alternate(b.rounds, builds, func(build string) (round []bench.Measurement, err error) {
 		// Each round has new nodes, because the placement of leaders and of memory varies between clusters.
-		return 0, r.Sub(func(r *harness.Run) error {
+		err = r.Sub(func(r *harness.Run) (err error) {
 			if build == baseline {
 				r.UsePrograms(baselineDir)
 			}
-			measurements, err := b.measure(ctx, r)
-			for _, m := range measurements {
-				key := row{task(m), build}
-				if results[key] == nil {
-					results[key] = r.Add(key.task, build, "values/s")
-				}
-				results[key].Rounds = append(results[key].Rounds, m.ValuesPerSecond)
-			}
+			round, err = b.measure(ctx, r)
 			return err
 		})
+		return round, err
 	})
-	return err
+	if err != nil {
+		return err
+	}
+	r.PrintWorstFirst()
+	for _, build := range builds {
+		addResults(r, build, rounds[build])
+	}
+	return nil
+}
+
+// addResults reports one result for each task in the rounds of a build.
+func addResults(r *harness.Run, build string, rounds [][]bench.Measurement) {
+	results := map[string]*harness.Result{}
+	for _, m := range slices.Concat(rounds...) {
+		name := task(m)
+		if results[name] == nil {
+			results[name] = r.Add(name, build, "values/s")
+		}
+		results[name].Rounds = append(results[name].Rounds, m.ValuesPerSecond)
+	}
 }
 
 func (b *benchmark) measure(ctx context.Context, r *harness.Run) ([]bench.Measurement, error) {

@@ -202,9 +202,9 @@ func (r *Run) Add(task, system, unit string, rounds ...float64) *Result {
 
 // Alternate measures each system once per round, and returns the values of its rounds. Every other round
 // has the reverse order, so that drift in the machine's speed affects all systems equally.
-func Alternate[S comparable](rounds int, systems []S, measure func(S) (float64, error)) (map[S][]float64, error) {
+func Alternate[S comparable, V any](rounds int, systems []S, measure func(S) (V, error)) (map[S][]V, error) {
 	order := slices.Clone(systems)
-	values := map[S][]float64{}
+	values := map[S][]V{}
 	for range rounds {
 		for _, system := range order {
 			value, err := measure(system)
