@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/rawconn"
 )
 
 // A setupObserver records why the latest connection to one address could not be set up, and attaches that to
@@ -30,8 +31,8 @@ import (
 type setupObserver struct {
 	credentials.TransportCredentials
 	dialer func(context.Context, string) (net.Conn, error)
-	// checksPreface is set if the server may reject a certificate, or may not be a node. Other sockets stay
-	// unwrapped, which lets gRPC release their buffers while they are idle.
+	// checksPreface is set if the server may reject a certificate, or may not be a node. Other sockets get no
+	// prefaceConn, which lets gRPC release their buffers while they are idle.
 	checksPreface bool
 
 	failure atomic.Pointer[setupFailure] // nil if there was none, or it is unknown
@@ -72,7 +73,7 @@ func (o *setupObserver) dial(ctx context.Context, addr string) (net.Conn, error)
 func (o *setupObserver) ClientHandshake(
 	ctx context.Context, authority string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	c, info, err := o.TransportCredentials.ClientHandshake(ctx, authority, raw)
+	c, info, err := o.TransportCredentials.ClientHandshake(ctx, authority, rawconn.Wrap(raw))
 	switch {
 	case err != nil:
 		o.failure.Store(&setupFailure{stepHandshake, err})

@@ -21,6 +21,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/clock"
+	"github.com/kvd-io/kvd/internal/base/rawconn"
 	"github.com/kvd-io/kvd/server/internal/cluster/datadir"
 	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/shared/lifecycle"
@@ -73,7 +74,8 @@ func (c Credentials) DialOptions() []grpc.DialOption {
 	if c.TLS == nil {
 		proof = peerProof(c.PeerProof)
 	}
-	return []grpc.DialOption{grpc.WithTransportCredentials(c.Transport()), grpc.WithPerRPCCredentials(proof)}
+	transport := rawconn.ClientCredentials(c.Transport())
+	return []grpc.DialOption{grpc.WithTransportCredentials(transport), grpc.WithPerRPCCredentials(proof)}
 }
 
 // peerProof implements credentials.PerRPCCredentials.
