@@ -130,6 +130,7 @@ func (b *Batch) Ready() <-chan struct{} {
 // whether the batch is complete. If it returns false, the provider still owns the buffers.
 //
 // On a Metered connection, the limit applies to silence: it does not expire while data is arriving.
+// TCP notices an expired limit or a done context up to 20 ms late.
 func (b *Batch) Wait(ctx context.Context, limit time.Duration) bool {
 	if b.Completed() {
 		return true

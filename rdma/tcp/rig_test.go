@@ -3,6 +3,7 @@ package tcp
 import (
 	"context"
 	"math/rand/v2"
+	"net"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -77,6 +78,22 @@ func (r *rig) connect() (*conn, rdma.Endpoint) {
 	require.NoError(r.tb, err)
 	require.NoError(r.tb, c.AddRegion(1, r.memory.Size(), r.attr))
 	return c.(*conn), ep
+}
+
+// connectSocket returns a plain socket that has completed the handshake.
+func (r *rig) connectSocket() (*net.TCPConn, rdma.Endpoint) {
+	r.tb.Helper()
+	d := &dial{in: r.in}
+	encoded, ep, err := r.domain.Accept(r.tb.Context(), rdma.Peer{Name: r.tb.Name()}, d.Offer())
+	require.NoError(r.tb, err)
+	a, err := decodeAnswer(encoded)
+	require.NoError(r.tb, err)
+	nc, err := net.Dial("tcp", a.addrs[0])
+	require.NoError(r.tb, err)
+	sock := nc.(*net.TCPConn)
+	_, _, err = d.exchange(sock, a.addrs[0], a)
+	require.NoError(r.tb, err)
+	return sock, ep
 }
 
 func newBatch(reads ...rdma.Read) *rdma.Batch {

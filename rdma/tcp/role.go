@@ -12,13 +12,10 @@ import (
 )
 
 const (
-	// pollInterval is how often a caller that is blocked on the socket checks its context.
-	pollInterval = 20 * time.Millisecond
-	// minReadWait is the shortest read deadline.
-	minReadWait = time.Millisecond
-	// idleInterval is how long the socket must go unread by callers before the background reader
-	// takes over.
-	idleInterval = 20 * time.Millisecond
+	// tickInterval is how often a connection that is in use ticks; see conn.readInBackground.
+	tickInterval = 20 * time.Millisecond
+	// lastReadWait limits the read that a caller makes after its deadline.
+	lastReadWait = time.Millisecond
 )
 
 // role grants one goroutine the right to read the socket: either a caller waiting for its response
@@ -31,8 +28,7 @@ type role struct {
 		first *work // head of the FIFO list of batches whose callers are waiting
 		last  *work
 	}
-	kicked   chan struct{}
-	deadline time.Time // the socket's read deadline; owned by the goroutine reading the socket
+	kicked chan struct{}
 }
 
 func (ro *role) linkLocked(w *work) {
@@ -80,9 +76,9 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 	if w.query {
 		c.posted(c.send.claimFlush())
 	}
-	now, deadline := time.Now(), time.Time{}
+	var deadline time.Time
 	if limit > 0 {
-		deadline = now.Add(limit)
+		deadline = time.Now().Add(limit)
 	}
 	ro := &c.role
 	ro.mu.Lock()
@@ -97,44 +93,41 @@ func (c *conn) wait(ctx context.Context, b *rdma.Batch, limit time.Duration) {
 		ro.linkLocked(w)
 	}
 	ro.mu.Unlock()
-	if reading {
-		c.readFor(ctx, w, now, deadline)
-	} else if c.sleep(ctx, w, deadline) {
-		c.readFor(ctx, w, time.Now(), deadline)
+	if reading || c.sleep(ctx, w, deadline) {
+		c.readFor(ctx, w, deadline)
 	}
 }
 
 // readFor reads the socket until the batch w completes, ctx is done or a nonzero deadline passes,
 // and then lets another goroutine read. It reads once more after the deadline, because the response
 // may have arrived while this process was not scheduled.
-func (c *conn) readFor(ctx context.Context, w *work, now, deadline time.Time) {
-	for ; ; now = time.Now() {
-		wait := pollInterval
-		if !deadline.IsZero() {
-			wait = min(wait, deadline.Sub(now))
-		}
-		c.limitRead(now, max(wait, minReadWait))
-		if _, err := c.burst(w); err != nil && !errors.Is(err, os.ErrDeadlineExceeded) {
+//
+// It sets no timer for the deadline, because setting one makes the Go runtime wake another thread,
+// which costs more than the read itself. Instead, each tick interrupts the read.
+func (c *conn) readFor(ctx context.Context, w *work, deadline time.Time) {
+	for expired := false; ; {
+		switch _, err := c.burst(w); {
+		case err == nil:
+		case errors.Is(err, os.ErrDeadlineExceeded):
+			c.setReadDeadline(time.Time{})
+		default:
 			c.finish(err)
 			return
 		}
-		if w.b.Completed() || wait <= 0 || ctx.Err() != nil {
+		if w.b.Completed() || expired || ctx.Err() != nil {
 			c.releaseRole()
 			return
+		}
+		expired = !deadline.IsZero() && time.Until(deadline) <= 0
+		if expired {
+			c.setReadDeadline(time.Now().Add(lastReadWait))
 		}
 	}
 }
 
-// limitRead makes the next socket read time out after at least d/2 and at most d. Allowing a range
-// lets consecutive reads share one timer update.
-func (c *conn) limitRead(now time.Time, d time.Duration) {
-	if left := c.role.deadline.Sub(now); left < d/2 || left > d {
-		c.setReadDeadline(now.Add(d))
-	}
-}
-
+// setReadDeadline interrupts a read at t. The deadline may also hit a later caller, which clears it
+// and reads again.
 func (c *conn) setReadDeadline(t time.Time) {
-	c.role.deadline = t
 	_ = c.nc.SetReadDeadline(t) // fails only if the socket is closed, which the read reports
 }
 
@@ -264,9 +257,10 @@ func (c *conn) complete(w *work, wake bool) {
 }
 
 // readInBackground reads the socket when no caller is reading it. It completes batches that have no
-// waiter and detects the end of an idle connection.
+// waiter and detects the end of an idle connection. While callers use the socket, it ticks instead:
+// it interrupts their read, so that the reader checks its context and its deadline.
 func (c *conn) readInBackground() {
-	timer := time.NewTimer(idleInterval)
+	timer := time.NewTimer(untilTick())
 	defer timer.Stop()
 	for {
 		select {
@@ -277,10 +271,16 @@ func (c *conn) readInBackground() {
 		}
 		if c.takeIfIdle() {
 			c.holdInBackground()
+		} else {
+			c.setReadDeadline(time.Unix(1, 0))
 		}
-		timer.Reset(idleInterval)
+		timer.Reset(untilTick())
 	}
 }
+
+// untilTick returns the time until the next tick. All connections tick together, so that they wake
+// the process only once.
+func untilTick() time.Duration { return tickInterval - time.Since(processStart)%tickInterval }
 
 // takeIfIdle tries to acquire the right to read the socket. It succeeds if no goroutine is reading,
 // and either the connection is closing or none has read since the previous call.

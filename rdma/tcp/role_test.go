@@ -4,8 +4,10 @@ import (
 	"context"
 	"io"
 	"math/rand/v2"
+	"net"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -65,6 +67,38 @@ func testReaderTimeout(t *testing.T, p Provider) {
 			require.Equal(t, r.memory.Bytes()[64:128], second.Reads[0].Dst)
 		})
 	}
+}
+
+// A timerCounter counts the read deadlines for which the runtime has to set a timer.
+type timerCounter struct {
+	net.Conn
+	timers atomic.Int64
+}
+
+func (c *timerCounter) SetReadDeadline(t time.Time) error {
+	if t.After(processStart) {
+		c.timers.Add(1)
+	}
+	return c.Conn.SetReadDeadline(t)
+}
+
+// A timer wakes another thread, so a caller whose responses arrive within its limit sets none.
+func TestReaderSetsNoTimer(t *testing.T) {
+	r := newUnconnected(t, Provider{}, 4096)
+	sock, _ := r.connectSocket()
+	raw, err := sock.SyscallConn()
+	require.NoError(t, err)
+	counter := &timerCounter{Conn: sock}
+	c := newConn(&dial{in: r.in}, counter, sock, raw, r.memory.Size())
+	defer c.Close()
+	require.NoError(t, c.AddRegion(1, r.memory.Size(), r.attr))
+
+	for range 100 {
+		b := newBatch(rdma.Read{Region: 1, Dst: make([]byte, 64)})
+		c.Post(b)
+		require.NoError(t, await(t, b))
+	}
+	require.Zero(t, counter.timers.Load())
 }
 
 // No data is lost if the reader times out in the middle of a response.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"runtime"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/kvd-io/kvd/rdma"
@@ -69,36 +70,76 @@ func newSession(ep *endpoint, nc net.Conn) *session {
 // run serves requests until the connection ends. After ErrRevoked or errProtocol, the caller must
 // send the pending responses in s.out and then a kindBye frame to end the connection.
 func (s *session) run() error {
+	if s.vec != nil {
+		return s.runPlain()
+	}
 	for {
-		n, err := s.read(s.in[s.w:])
-		s.w += n
-		for more := n > 0; more; {
-			var execErr error
-			more, execErr = s.execute()
-			s.account()
-			if execErr != nil {
-				return execErr
-			}
-			if err := s.flush(); err != nil {
-				return err
-			}
-		}
-		if err != nil {
-			if errors.Is(err, os.ErrDeadlineExceeded) {
-				// Only Endpoint.Close sets a deadline, so a timeout means that access was revoked.
-				return fmt.Errorf("%w: tcp: server closed the endpoint", rdma.ErrRevoked)
-			}
+		n, readErr := s.nc.Read(s.in[s.w:])
+		if err := s.respond(n); err != nil {
 			return err
 		}
-		s.compact()
+		if readErr != nil {
+			return readError(readErr)
+		}
 	}
 }
 
-func (s *session) read(p []byte) (int, error) {
-	if s.vec != nil {
-		return s.vec.read(p, nil)
+// runPlain is like run for a plain socket, and takes one read for a request instead of two.
+//
+// An ordinary Read waits only after it has found the socket empty. A read that does not fill the buffer
+// has emptied the socket too, so runPlain waits at once. It could then miss the end of the stream, if
+// that arrived together with the data, but a closed socket answers the response with a reset. A partial
+// request has no response, so it is followed by another read. A peer that only shuts down its sending
+// side, as a proxy may, sends no reset. Its session can last until Endpoint.Close or a keepalive ends it.
+func (s *session) runPlain() error {
+	var err error
+	waitErr := s.vec.whenReadable(func(fd uintptr) (done bool) {
+		for {
+			free := s.in[s.w:]
+			var n int
+			n, err = readNonblocking(fd, free)
+			if err == nil {
+				err = s.respond(n)
+			}
+			if err != nil {
+				return err != syscall.EAGAIN
+			}
+			if n < len(free) && s.r == s.w {
+				return false
+			}
+		}
+	})
+	if waitErr != nil {
+		return readError(waitErr)
 	}
-	return s.nc.Read(p)
+	return err
+}
+
+// readError explains why a session could not read its socket.
+func readError(err error) error {
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		// Only Endpoint.Close sets a deadline, so a timeout means that access was revoked.
+		return fmt.Errorf("%w: tcp: server closed the endpoint", rdma.ErrRevoked)
+	}
+	return err
+}
+
+// respond takes n more bytes of input, and answers all requests that are complete.
+func (s *session) respond(n int) error {
+	s.w += n
+	for more := n > 0; more; {
+		var err error
+		more, err = s.execute()
+		s.account()
+		if err != nil {
+			return err
+		}
+		if err := s.flush(); err != nil {
+			return err
+		}
+	}
+	s.compact()
+	return nil
 }
 
 func (s *session) write(p []byte) (n int, err error) {

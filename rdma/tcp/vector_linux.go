@@ -102,22 +102,53 @@ func (v *vectorIO) prepare(trap uintptr, a, b []byte) {
 	v.iov[1].SetLen(len(b))
 }
 
-// writeNonblocking is syscall.Write for a non-blocking socket. It uses RawSyscall; vectorIO.attempt
-// explains why.
+// whenReadable calls f at once, and then whenever more data has arrived, until f returns true.
+func (v *vectorIO) whenReadable(f func(fd uintptr) (done bool)) error { return v.raw.Read(f) }
+
+// readNonblocking reads a non-blocking socket. It returns io.EOF at the end of the stream.
+func readNonblocking(fd uintptr, p []byte) (int, error) {
+	switch n, errno := transfer(unix.SYS_RECVFROM, fd, unsafe.SliceData(p), uintptr(len(p))); {
+	case errno != 0:
+		return 0, errno
+	case n == 0:
+		return 0, io.EOF
+	default:
+		return int(n), nil
+	}
+}
+
+// writeNonblocking is syscall.Write for a non-blocking socket.
 func writeNonblocking(fd uintptr, p []byte) (int, error) {
-	n, _, errno := unix.RawSyscall(unix.SYS_WRITE, fd, uintptr(unsafe.Pointer(unsafe.SliceData(p))), uintptr(len(p)))
+	n, errno := transfer(unix.SYS_SENDTO, fd, unsafe.SliceData(p), uintptr(len(p)))
 	if errno != 0 {
 		return 0, errno
 	}
 	return int(n), nil
 }
 
-// attempt makes one vectored read or write system call. It uses RawSyscall, which is safe because
-// the socket is non-blocking. An ordinary system call wakes the runtime's monitor thread after
+// transfer makes a system call with one buffer. recvfrom and sendto are cheaper than read and write,
+// because they bypass the kernel's file layer. It uses RawSyscall; vectorIO.attempt explains why.
+func transfer(trap, fd uintptr, p *byte, size uintptr) (n uintptr, errno unix.Errno) {
+	for errno = unix.EINTR; errno == unix.EINTR; {
+		n, _, errno = unix.RawSyscall6(trap, fd, uintptr(unsafe.Pointer(p)), size, 0, 0, 0)
+	}
+	return n, errno
+}
+
+// attempt makes one system call that reads or writes the buffers. It uses RawSyscall, which is safe
+// because the socket is non-blocking. An ordinary system call wakes the runtime's monitor thread after
 // every idle period, that is, once per round trip.
 func (v *vectorIO) attempt(fd uintptr) (done bool) {
-	for v.errno = unix.EINTR; v.errno == unix.EINTR; {
-		v.n, _, v.errno = unix.RawSyscall(v.trap, fd, uintptr(unsafe.Pointer(&v.iov)), uintptr(len(v.iov)))
+	switch first := &v.iov[0]; {
+	case v.iov[1].Len > 0:
+		for v.errno = unix.EINTR; v.errno == unix.EINTR; {
+			v.n, _, v.errno = unix.RawSyscall(v.trap, fd, uintptr(unsafe.Pointer(&v.iov)), uintptr(len(v.iov)))
+		}
+	case v.trap == unix.SYS_READV:
+		// Unlike recvfrom, read counts the values in the I/O statistics of the client's process.
+		v.n, v.errno = transfer(unix.SYS_READ, fd, first.Base, uintptr(first.Len))
+	default:
+		v.n, v.errno = transfer(unix.SYS_SENDTO, fd, first.Base, uintptr(first.Len))
 	}
 	return v.errno != unix.EAGAIN || v.trap == unix.SYS_WRITEV
 }

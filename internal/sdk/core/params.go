@@ -17,7 +17,7 @@ type Params struct {
 	// StallTimeout is how long a READ may be outstanding before its connection is replaced.
 	StallTimeout time.Duration
 	// HedgeMin is the minimum time that a linearizable read waits for one voter's Raft term before it
-	// also asks another voter.
+	// also asks another voter. Over TCP, it may wait up to 20 ms longer.
 	HedgeMin time.Duration
 	// MaxLocations limits the number of keys whose location the client remembers. Each takes about
 	// 64 bytes, allocated on demand. A negative value remembers none.
