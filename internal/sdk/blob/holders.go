@@ -10,6 +10,7 @@ import (
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/attachment"
 	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/internal/sdk/session"
@@ -109,22 +110,22 @@ func sendBatch(
 			return resp, err
 		}
 	}
-	req := &kvdv1.WriteChunksRequest{Batch: batch, Data: b.data[offset:][:batch.GetSize()]}
+	data := b.data[offset:][:batch.GetSize()]
+	// A value that does not fill one batch is not worth opening connections for.
+	large := batch.GetFirstChunk() >= layout.RunChunks || len(b.data) == cap(b.data)
+	if large && len(data) >= minBulkBytes {
+		field := attachment.Field{Name: "data", Parts: [][]byte{data}}
+		return r.BulkHolder.Write(ctx, &kvdv1.WriteChunksRequest{Batch: batch}, field)
+	}
 	// The default codec copies the data, because gRPC may still be sending after the call has
 	// returned and the buffer has been reused.
 	codec := protoalias.Codec
 	if b.shared != nil {
-		lent := b.shared.Slice(offset, offset+len(req.Data))
+		lent := b.shared.Slice(offset, offset+len(data))
 		defer lent.Free()
 		codec = protoalias.Lend(lent)
 	}
-	holder := r.Holder
-	// A value that does not fill one batch is not worth opening connections for.
-	large := batch.GetFirstChunk() >= layout.RunChunks || len(b.data) == cap(b.data)
-	if large && len(req.Data) >= minBulkBytes {
-		holder = r.BulkHolder
-	}
-	return holder.Write(ctx, req, grpc.ForceCodecV2(codec))
+	return r.Holder.Write(ctx, &kvdv1.WriteChunksRequest{Batch: batch, Data: data}, grpc.ForceCodecV2(codec))
 }
 
 func (h *clusterHolders) stalled(

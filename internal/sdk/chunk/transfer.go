@@ -4,14 +4,12 @@ import (
 	"context"
 	"errors"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/api/kvd"
-	"github.com/kvd-io/kvd/internal/base/protoalias"
+	"github.com/kvd-io/kvd/internal/base/attachment"
 	"github.com/kvd-io/kvd/internal/sdk/conn"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -28,14 +26,12 @@ func (o *Owners) transfer(ctx context.Context, b *putBatch, remote *conn.Remote)
 	if resp, ok, err := o.transferLent(ctx, b, req, remote); ok {
 		return resp, err
 	}
-	// The data is copied, because gRPC may go on reading it after a call has failed, when the caller's memory may no
-	// longer be mapped.
-	pooled := protoalias.Buffers.Get(b.bytes)
-	req.Chunks = b.encode(*pooled)
-	req.Data = (*pooled)[:b.bytes]
-	data := mem.NewBuffer(pooled, protoalias.Buffers)
-	defer data.Free()
-	return remote.BulkEvictable.PutChunks(ctx, req, grpc.ForceCodecV2(protoalias.Lend(data)))
+	data := attachment.Field{Name: "data", Parts: make([][]byte, len(b.chunks))}
+	for i, c := range b.chunks {
+		data.Parts[i] = c.data()
+	}
+	req.Chunks = b.describe()
+	return remote.BulkEvictable.PutChunks(ctx, req, data)
 }
 
 // transferLent is like transfer, given a request without chunks. ok is false if the batch must go over gRPC instead.
@@ -59,10 +55,14 @@ func (o *Owners) transferLent(
 		return nil, false, err
 	}
 	buf.Populate(0, b.bytes)
+	rest := buf.Bytes()
+	for _, c := range b.chunks {
+		rest = rest[copy(rest, c.data()):]
+	}
 	resp, err = remote.Evictable.PutChunks(ctx, &kvdv1.PutChunksRequest{
 		NamespaceId:  template.GetNamespaceId(),
 		WrittenBytes: template.GetWrittenBytes(),
-		Chunks:       b.encode(buf.Bytes()),
+		Chunks:       b.describe(),
 		SessionId:    id,
 		LentOffset:   uint64(buf.Offset),
 	})
@@ -73,19 +73,17 @@ func (o *Owners) transferLent(
 	return resp, !resp.GetUnread(), err
 }
 
-// encode copies the batch's chunks to buf, and returns their descriptions.
-func (b *putBatch) encode(buf []byte) []*kvdv1.PutChunksRequest_Chunk {
+// describe returns the descriptions of the batch's chunks.
+func (b *putBatch) describe() []*kvdv1.PutChunksRequest_Chunk {
 	chunks := make([]*kvdv1.PutChunksRequest_Chunk, len(b.chunks))
 	for i, c := range b.chunks {
-		size := copy(buf, c.data())
 		chunks[i] = &kvdv1.PutChunksRequest_Chunk{
 			Value:        c.Value.encode(),
 			Index:        c.Index + int64(c.i),
-			Size:         uint32(size),
-			Checksum:     layout.ValueSum(buf[:size]),
+			Size:         uint32(len(c.data())),
+			Checksum:     layout.ValueSum(c.data()),
 			MinValueSize: c.MinValueSize,
 		}
-		buf = buf[size:]
 	}
 	return chunks
 }

@@ -11,19 +11,22 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/attachment"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 )
 
 // A bulkConn sends each unary request on an auxiliary connection of its own (package connpool). If there is
-// none, or it fails or stalls, the request takes the primary connection, so it must be idempotent.
+// none, or it fails or stalls, the request takes the primary connection, so it must be idempotent. A call may
+// have an attachment.Field.
 type bulkConn struct {
 	grpc.ClientConnInterface // the primary
 	reach                    *reachability
+	primaryOnly              bool
 }
 
 func (c bulkConn) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
-	if c.reach.relayed.Load() {
-		return c.ClientConnInterface.Invoke(ctx, method, req, resp, opts...)
+	if c.primaryOnly || c.reach.relayed.Load() {
+		return attachment.InvokeWhole(ctx, c.ClientConnInterface, method, req, resp, opts...)
 	}
 	pool := c.reach.auxiliaries
 	if aux, ok := pool.Get(ctx); ok {
@@ -36,7 +39,7 @@ func (c bulkConn) Invoke(ctx context.Context, method string, req, resp any, opts
 		}
 		pool.Discard(aux)
 	}
-	return c.ClientConnInterface.Invoke(ctx, method, req, resp, opts...)
+	return attachment.InvokeWhole(ctx, c.ClientConnInterface, method, req, resp, opts...)
 }
 
 // isResponse reports whether the result of a call is sure to have come from the node.
@@ -49,15 +52,17 @@ func isResponse(err error) bool {
 type auxiliary struct {
 	*grpc.ClientConn
 	socket socket
+	sender attachment.Sender
 	// timeout is how long the connection may be silent during a request.
 	timeout time.Duration
 }
 
 func (p *Pool) dialAuxiliary(ctx context.Context, addr string) (_ *auxiliary, err error) {
 	aux := &auxiliary{timeout: p.cfg.ConnectTimeout}
-	aux.ClientConn, err = p.newClient(addr, func(ctx context.Context, addr string) (net.Conn, error) {
-		return p.dialSocket(ctx, addr, &aux.socket)
-	})
+	aux.sender.TransportCredentials = p.transportCredentials()
+	dial := func(ctx context.Context, addr string) (net.Conn, error) { return p.dialSocket(ctx, addr, &aux.socket) }
+	// The responses are small, and gRPC cannot release the buffer of a wrapped socket while it is idle.
+	aux.ClientConn, err = p.newClient(addr, dial, &aux.sender, grpc.WithReadBufferSize(4<<10))
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +87,7 @@ func (a *auxiliary) invoke(ctx context.Context, method string, req, resp any, op
 		}
 	})
 	defer check.Stop()
-	return a.Invoke(ctx, method, req, resp, opts...)
+	return a.sender.Invoke(ctx, a.ClientConn, method, req, resp, opts...)
 }
 
 // alive reports whether the connection answers a ping, or moves the data behind which the ping waits.

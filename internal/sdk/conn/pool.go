@@ -81,7 +81,7 @@ type Remote struct {
 	Integrity  kvdv1.IntegrityClient
 	Monitor    kvdv1.MonitorClient
 	// BulkHolder is like Holder, but spreads concurrent requests over several connections, and may send
-	// one twice.
+	// one twice. Its calls take an attachment.Field.
 	BulkHolder kvdv1.HolderClient
 	// BulkEvictable is to Evictable what BulkHolder is to Holder.
 	BulkEvictable kvdv1.EvictableClient
@@ -171,9 +171,7 @@ func (p *Pool) Get(addr string) (*Remote, error) {
 func (p *Pool) newRemote(addr string, cc grpc.ClientConnInterface, reach *reachability, b *binding) *Remote {
 	bound := boundConn{cc, b, addr, p.Renewal, p.bearer}
 	bulk := bound
-	if p.cfg.Connect == nil {
-		bulk.cc = bulkConn{cc, reach}
-	}
+	bulk.cc = bulkConn{ClientConnInterface: cc, reach: reach, primaryOnly: p.cfg.Connect != nil}
 	return &Remote{
 		Addr:       addr,
 		Epoch:      b.epoch,
@@ -206,14 +204,20 @@ func (p *Pool) connect(addr string) (grpc.ClientConnInterface, error) {
 	if p.cfg.Connect != nil {
 		return p.cfg.Connect(addr)
 	}
-	return p.newClient(addr, p.dial)
+	return p.newClient(addr, p.dial, p.transportCredentials())
 }
 
-func (p *Pool) newClient(addr string, dial func(context.Context, string) (net.Conn, error)) (*grpc.ClientConn, error) {
-	creds := insecure.NewCredentials()
-	if p.cfg.TLS != nil {
-		creds = clientTLS{credentials.NewTLS(p.cfg.TLS), p.cfg.TLS, p.cfg.RootCAs}
+func (p *Pool) transportCredentials() credentials.TransportCredentials {
+	if p.cfg.TLS == nil {
+		return insecure.NewCredentials()
 	}
+	return clientTLS{credentials.NewTLS(p.cfg.TLS), p.cfg.TLS, p.cfg.RootCAs}
+}
+
+func (p *Pool) newClient(
+	addr string, dial func(context.Context, string) (net.Conn, error), creds credentials.TransportCredentials,
+	overrides ...grpc.DialOption,
+) (*grpc.ClientConn, error) {
 	setup := &setupObserver{
 		TransportCredentials: creds,
 		dialer:               dial,
@@ -259,7 +263,7 @@ func (p *Pool) newClient(addr string, dial func(context.Context, string) (net.Co
 	if p.cfg.Requester != "" {
 		opts = append(opts, grpc.WithPerRPCCredentials(requester(p.cfg.Requester)))
 	}
-	return grpc.NewClient("passthrough:///"+addr, opts...)
+	return grpc.NewClient("passthrough:///"+addr, append(opts, overrides...)...)
 }
 
 // Close closes all connections, which cancels their RPCs.

@@ -65,7 +65,8 @@ func (p *Pool) PingThrough(ctx context.Context, r *Remote, d Detour) bool {
 		return false
 	}
 	defer tunnel.end()
-	cc, err := p.newClient(r.Addr, func(context.Context, string) (net.Conn, error) { return tunnel, nil })
+	dial := func(context.Context, string) (net.Conn, error) { return tunnel, nil }
+	cc, err := p.newClient(r.Addr, dial, p.transportCredentials())
 	if err != nil {
 		return false
 	}

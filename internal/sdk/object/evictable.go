@@ -98,8 +98,19 @@ func (d evictableDestination) putGroup(ctx context.Context, entries []kvd.Entry,
 	}
 	putter := d.ns.layers.Owners.NewPutter(ctx)
 	defer putter.Close()
+	// The values are hashed while their chunks travel.
+	digests := make([][16]byte, len(entries))
+	var hashing sync.WaitGroup
+	hashing.Go(func() {
+		for i, v := range values {
+			if v != nil {
+				digests[i] = layout.Digest(entries[i].Value)
+			}
+		}
+	})
 	putter.Put(ctx, puts)
 	putter.AbortUnused(puts)
+	hashing.Wait()
 
 	var records []kvd.Entry
 	var manifests []*layout.Manifest
@@ -107,7 +118,7 @@ func (d evictableDestination) putGroup(ctx context.Context, entries []kvd.Entry,
 	for i, e := range entries {
 		var m *layout.Manifest
 		if results[i].Err == nil && values[i] != nil {
-			m, results[i].Err = values[i].manifest(layout.Digest(e.Value))
+			m, results[i].Err = values[i].manifest(digests[i])
 		}
 		if m != nil {
 			e.Value = m.Encode()

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	grpcpeer "google.golang.org/grpc/peer"
 
+	"github.com/kvd-io/kvd/internal/base/attachment"
 	"github.com/kvd-io/kvd/internal/base/connlimit"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
@@ -40,6 +41,8 @@ type conn struct {
 	net.Conn
 	in        readBuffer // used once the connection is authenticated
 	responses responseQueue
+	// attachments is this connection above any TLS. It is set once the handshake has succeeded.
+	attachments *attachment.Receiver
 
 	unauthenticated *connlimit.Set
 	releaseSlot     func()        // ends the count toward maxUnauthenticated
@@ -74,7 +77,9 @@ func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.A
 	secured, info, err := cc.TransportCredentials.ServerHandshake(c)
 	if err != nil {
 		_ = c.Close()
-	} else if cc.srv.cfg.Auth.Config.Mode != auth.ModeTokens {
+		return nil, nil, err
+	}
+	if cc.srv.cfg.Auth.Config.Mode != auth.ModeTokens {
 		// The server does not require tokens, so a client that has completed the handshake has
 		// nothing more to prove. Lift the limits on unauthenticated connections now.
 		c.markAuthenticated()
@@ -82,7 +87,8 @@ func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.A
 	if t := cc.srv.cfg.Auth.Credentials.TLS; t != nil {
 		c.signedByPeerCA = t.SignedByPeerCA(info)
 	}
-	return secured, info, err
+	c.attachments = attachment.NewReceiver(secured)
+	return c.attachments, info, nil
 }
 
 // connAddr is a net.Addr that carries its conn. It lets interceptors reach the conn, because gRPC

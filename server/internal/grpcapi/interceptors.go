@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
+	"github.com/kvd-io/kvd/internal/base/attachment"
 	"github.com/kvd-io/kvd/internal/base/compat"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/origin"
@@ -143,6 +144,14 @@ func (s *Server) checkHeaders(ctx context.Context, info *tap.Info) (context.Cont
 	}
 	connOf(ctx).markAuthenticated()
 	ctx = s.withRequester(ctx)
+	if r.pooled {
+		ctx, err = connOf(ctx).attachments.Claim(ctx, func(size int) (func(), error) {
+			return s.cfg.Limiter.Acquire(p.Account(), admission.Cost{Bytes: int64(size)})
+		})
+		if err != nil {
+			return ctx, err
+		}
+	}
 	if r.sheddable {
 		ctx, cancel := context.WithCancel(ctx)
 		disarm := context.AfterFunc(s.cfg.Limiter.Overload(), cancel)
@@ -290,6 +299,13 @@ func (s *Server) interceptUnary(
 		r := rules[info.FullMethod]
 		if err := requestReceived(ctx, r, req); err != nil {
 			return nil, err
+		}
+		if r.pooled {
+			attached := attachment.FromContext(ctx)
+			defer attached.Free()
+			if err := attached.Merge(ctx, req.(proto.Message)); err != nil {
+				return nil, err
+			}
 		}
 		p, err := s.applyRule(ctx, r, req)
 		if err != nil {

@@ -9,6 +9,8 @@ import (
 const (
 	smallReadBytes = 16 << 10
 	largeReadBytes = 256 << 10
+	// A read of directReadBytes or more bypasses the buffer. Frames and TLS records are smaller, unlike attachments.
+	directReadBytes = 64 << 10
 )
 
 // readBuffer buffers the reads of a connection. Bulk data needs large reads, or system calls and
@@ -26,6 +28,10 @@ type readBuffer struct {
 
 func (b *readBuffer) Read(p []byte) (int, error) {
 	if len(b.unread) == 0 && b.err == nil {
+		if len(p) >= directReadBytes {
+			b.filled = false
+			return b.source.Read(p)
+		}
 		b.fill()
 	}
 	if len(b.unread) == 0 {

@@ -25,7 +25,8 @@ func TestReadBufferPreservesTheStream(t *testing.T) {
 func TestReadBufferIsLargeOnlyWhileDataWaits(t *testing.T) {
 	b := readBuffer{source: bytes.NewReader(make([]byte, smallReadBytes+largeReadBytes+5))}
 	for _, want := range []int{smallReadBytes, largeReadBytes, largeReadBytes, smallReadBytes} {
-		_, _ = b.Read(make([]byte, largeReadBytes))
+		_, _ = b.Read(make([]byte, 1))
 		require.Len(t, *b.buf, want)
+		_, _ = io.CopyN(io.Discard, &b, int64(len(b.unread)))
 	}
 }

@@ -47,7 +47,7 @@ type rule struct {
 	// without buffering it.
 	requestBytes int64
 	// pooled marks a unary method of the Backend that retains no part of its large requests, so that their
-	// memory can be reused.
+	// memory can be reused. Such a request may have an attachment.
 	pooled bool
 }
 
