@@ -99,7 +99,7 @@ func stateOptions(e *Engine, fs vfs.FS) *pebble.Options {
 // 64 MiB would write each byte about ten times. The depth is limited, because a lookup may have to
 // check a table of each flush.
 func level0Depth(memTableBytes uint64) int {
-	const minDepth, maxDepth = 2, 8
+	const minDepth, maxDepth = 2, 12
 	return int(min(max(baseLevelBytes/memTableBytes, minDepth), maxDepth))
 }
 

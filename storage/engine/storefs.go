@@ -1,6 +1,8 @@
 package engine
 
 import (
+	"bufio"
+	"errors"
 	"log/slog"
 	"strings"
 	"sync/atomic"
@@ -13,6 +15,8 @@ const (
 	slogPebble    = slog.LevelDebug - 2
 	flushAttempts = 3
 	tableBackoff  = 200 * time.Millisecond
+
+	tableBufferBytes = 128 << 10
 )
 
 // backgroundErrors counts failed flushes and compactions.
@@ -49,12 +53,17 @@ func (f *storeFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error)
 		// tolerates only in the last segment.
 		return nil, err
 	}
-	if strings.HasSuffix(name, ".sst") {
-		if last := f.background.last.Load(); last != nil {
-			time.Sleep(tableBackoff - time.Since(*last))
-		}
+	if !strings.HasSuffix(name, ".sst") {
+		return f.FS.Create(name, c)
 	}
-	return f.FS.Create(name, c)
+	if last := f.background.last.Load(); last != nil {
+		time.Sleep(tableBackoff - time.Since(*last))
+	}
+	file, err := f.FS.Create(name, c)
+	if err != nil {
+		return nil, err
+	}
+	return &tableFile{File: file, buf: bufio.NewWriterSize(file, tableBufferBytes)}, nil
 }
 
 func (f *storeFS) Remove(name string) error {
@@ -70,3 +79,35 @@ func (f *storeFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.F
 	}
 	return f.FS.ReuseForWrite(from, to, c)
 }
+
+// A tableFile buffers the writes of a new table, which is only appended to. Pebble makes a system call for every
+// 4 KiB, and those would take a fifth of a compaction's CPU time.
+type tableFile struct {
+	vfs.File
+	buf *bufio.Writer
+}
+
+func (f *tableFile) Write(p []byte) (int, error) { return f.buf.Write(p) }
+
+func (f *tableFile) Sync() error {
+	if err := f.buf.Flush(); err != nil {
+		return err
+	}
+	return f.File.Sync()
+}
+
+func (f *tableFile) SyncData() error {
+	if err := f.buf.Flush(); err != nil {
+		return err
+	}
+	return f.File.SyncData()
+}
+
+func (f *tableFile) SyncTo(length int64) (fullSync bool, err error) {
+	if err := f.buf.Flush(); err != nil {
+		return false, err
+	}
+	return f.File.SyncTo(length)
+}
+
+func (f *tableFile) Close() error { return errors.Join(f.buf.Flush(), f.File.Close()) }
