@@ -395,7 +395,7 @@ func (n *Node) drain(ctx context.Context) {
 	n.api.Drain(ctx)
 
 	// The chunks of a namespace that evicts have no other copy, and the node serves them again when it returns.
-	if err := n.cache.Disk.Flush(ctx); err != nil {
+	if err := n.cache.ReadThrough.Flush(ctx); err != nil {
 		n.log.Warn("timed out waiting for the cache drives to write their queues before shutdown")
 	}
 }

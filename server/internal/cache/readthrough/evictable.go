@@ -74,7 +74,9 @@ func (s *Service) HasChunk(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) boo
 // DropChunk removes an evictable chunk from both tiers.
 func (s *Service) DropChunk(ns *kvdv1.NamespaceInfo, c layout.EvictableChunk) {
 	st := s.evictableStore(ns)
-	st.drop(&chunk{key: st.scope.EvictableKey(c), size: c.Size, receipt: c.Receipt})
+	key := st.scope.EvictableKey(c)
+	st.backlog.remove(key)
+	st.drop(&chunk{key: key, size: c.Size, receipt: c.Receipt})
 }
 
 // evictableDiskQuota returns a node's limit in the disk tier, given its share of the namespace's quota. The evictor

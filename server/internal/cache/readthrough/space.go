@@ -20,6 +20,7 @@ type tierSpace struct {
 
 func (st *store) space() tierSpace {
 	disk := st.disk.Space(st.namespace)
+	disk.Room = max(disk.Room-st.backlog.size(), 0)
 	if disk.Loading {
 		return tierSpace{room: disk.Room}
 	}
@@ -44,8 +45,8 @@ func (s *Service) claimMemory(ns *kvdv1.NamespaceInfo) {
 }
 
 // PutChunk stores a new evictable chunk, for which Space must have reported room, and reports whether
-// the node can keep it. If not, the caller must drop it. PutChunk waits for a drive that is behind, and
-// returns an error only if ctx is done first. It does not retain data.
+// the node can keep it. If not, the caller must drop it. PutChunk waits for a drive that is behind only
+// if the chunk cannot join the backlog, and returns an error only if ctx is done. It does not retain data.
 func (s *Service) PutChunk(
 	ctx context.Context, ns *kvdv1.NamespaceInfo, c layout.EvictableChunk, data []byte,
 ) (bool, error) {
@@ -53,8 +54,14 @@ func (s *Service) PutChunk(
 	key := st.scope.EvictableKey(c)
 	keptInMemory := st.space().inMemory
 	st.disk.MarkWarm(st.namespace) // claims the fair share, although nobody has read the chunk yet
-	_, resident := st.memory.Put(arena.Item{Key: key[:], Value: data, Flags: layout.FlagLocal})
-	queued := st.disk.Enqueue(ctx, st.evictableDiskKey(key, c.Size), data) == nil
+	resident := false
+	if st.mayAddToMemory() {
+		_, resident = st.memory.Put(arena.Item{Key: key[:], Value: data, Flags: layout.FlagLocal})
+	}
+	queued := resident && s.writeLater(st, key, c.Size)
+	if !queued {
+		queued = st.disk.Enqueue(ctx, st.evictableDiskKey(key, c.Size), data) == nil
+	}
 	if err := ctx.Err(); err != nil {
 		return false, err
 	}

@@ -31,6 +31,7 @@ type store struct {
 	cluster    *chunks.Reader
 	disk       *diskcache.Cache
 	memory     *arena.Shard
+	backlog    backlog // empty unless the namespace evicts
 	counts     *namespaceMetrics
 	log        *slog.Logger
 	owned      func() func(layout.KeyHash) bool // see Config.Owned
@@ -137,7 +138,7 @@ func (st *store) readLocal(ctx context.Context, chunks []*chunk, r *reply) {
 	var staged []stagedRead
 	var reads []func()
 	for _, c := range st.checkStamps(ctx, onDisk) {
-		if st.memory.ShouldLoad(c.key[:], c.size, c.length) {
+		if st.mayAddToMemory() && st.memory.ShouldLoad(c.key[:], c.size, c.length) {
 			reads = append(reads, func() { st.promote(ctx, c, r) })
 		} else if slot := r.newSlot(diskcache.BufferSize(c.size, c.skip, c.length)); slot != nil {
 			staged = append(staged, stagedRead{c, st.diskKey(c), slot})
@@ -352,7 +353,7 @@ func (st *store) admit(c *chunk, data []byte) (layout.Place, bool) {
 	}
 	defer st.caching.Leave()
 	at, ok := st.memory.Lookup(c.key[:])
-	if !ok {
+	if !ok && st.mayAddToMemory() {
 		at, ok = st.memory.Admit(arena.Item{Key: c.key[:], Value: data, Flags: layout.FlagLocal})
 	}
 	if ok && st.dropIfOutdated(c) {
