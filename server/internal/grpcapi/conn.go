@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/base/attachment"
 	"github.com/kvd-io/kvd/internal/base/connlimit"
+	"github.com/kvd-io/kvd/internal/base/rawconn"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 )
 
@@ -62,9 +63,10 @@ type connCredentials struct {
 }
 
 func (cc connCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	socket := rawconn.Wrap(raw)
 	c := &conn{
-		Conn:            raw,
-		in:              readBuffer{source: raw},
+		Conn:            socket,
+		in:              readBuffer{source: socket},
 		unauthenticated: cc.srv.unauthenticated,
 		closed:          make(chan struct{}),
 		budget:          rate.NewLimiter(unauthenticatedBytesPerSecond, unauthenticatedBurstBytes),

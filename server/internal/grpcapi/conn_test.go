@@ -14,11 +14,13 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+	"google.golang.org/grpc/credentials/insecure"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/base/compat"
+	"github.com/kvd-io/kvd/internal/base/rawconn"
 	"github.com/kvd-io/kvd/server/internal/access/admission"
 	"github.com/kvd-io/kvd/server/internal/access/auth"
 	"github.com/kvd-io/kvd/server/internal/cluster/peer"
@@ -173,4 +175,20 @@ func TestQueuedResponsesAreCharged(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Ordinary system calls would make small requests slower; see package rawconn.
+func TestHandshakeWrapsSocket(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer l.Close()
+	socket, err := net.Dial("tcp", l.Addr().String())
+	require.NoError(t, err)
+
+	f := newFixture(t, auth.ModeTokens)
+	creds := connCredentials{TransportCredentials: insecure.NewCredentials(), srv: f.Server}
+	c, _, err := creds.ServerHandshake(socket)
+	require.NoError(t, err)
+	defer c.Close()
+	require.IsType(t, rawconn.Wrap(socket), c.LocalAddr().(connAddr).conn.in.source)
 }
