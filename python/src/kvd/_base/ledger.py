@@ -10,7 +10,8 @@ in a dictionary that `multiprocessing` hands down with every start method.
 
 If only the workers have imported kvd, no process can keep such a file until the end. They then
 *fall back* on a file in /dev/shm, and ask their parent to read and remove it at exit. They can
-write there, because the semaphores of the workers' queues are in it too.
+write there, because the semaphores of the workers' queues are in it too. Failing each task that
+ends with an open file would be simpler, but a later task may close that file.
 
 Each entry is a line that holds a flag, some JSON and padding. Lines are appended atomically and
 never move, so no lock is needed that a killed child could leave held.
