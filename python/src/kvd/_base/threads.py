@@ -7,12 +7,14 @@ import os
 import threading
 import time
 from collections.abc import Iterator
-
-# Do not import ThreadPoolExecutor by name. That fails during the exit, when a process may have to
-# import kvd for its workers.
 from concurrent import futures
 
 from .exit import on_exit, skips_finalizers
+
+# The executor cannot be imported once the exit has begun. Importing it now lets a thread that saves
+# during the exit still import fsspec. But a process may import kvd only then, for its workers.
+with contextlib.suppress(RuntimeError):
+    import concurrent.futures.thread  # noqa: F401
 
 _QUIET_SECONDS = 0.1
 
