@@ -274,9 +274,11 @@ test-s3-clients: python-env-s3clients ## run eleven unmodified S3 clients agains
 
 .PHONY: mount-smoke test-mount
 mount-smoke: build ## test kvd mount and kvd-csi through the kernel, with faults (needs root and fuse3)
+	$(GO) build -buildvcs=false -o python/src/kvd/ ./cmd/kvd-agent
 	@$(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./test/mount ./cmd/kvd-csi
 
 test-mount: python-env-test ## also run fsx, pjdfstest, posixtest and real programs on a mount (needs cargo, rsync, ffmpeg)
+	$(GO) build -buildvcs=false -o python/src/kvd/ ./cmd/kvd-agent
 	@$(call with_programs,fsx pjdfstest) $(GOTEST) -tags $(TAGS),e2e -count=1 $(RUN_SHARD) $(TEST_FLAGS) \
 		./test/mount ./cmd/kvd-csi
 

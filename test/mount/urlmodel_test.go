@@ -41,7 +41,7 @@ func runURLModel(t *testing.T, seed uint64) {
 	require.NoError(t, os.Remove(c.origin+"/README"))
 	t.Setenv("KVD_ENDPOINTS", c.Endpoints()[0])
 	newHost(t)
-	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache and the agent
+	t.Setenv("PATH", workDir+":"+os.Getenv("PATH")) // for the local cache
 	opened := 0
 	open := func(ctx context.Context, cfg core.Config) (urlmodel.Session, error) {
 		sdk, err := urlmodel.OpenSDK(ctx, cfg)
