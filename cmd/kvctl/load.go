@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"path"
 	"slices"
 	"strings"
@@ -17,6 +18,7 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
+	"github.com/kvd-io/kvd/internal/sdk/object"
 	"github.com/kvd-io/kvd/origin/direct"
 )
 
@@ -35,9 +37,9 @@ Requires read and write permission.
 
 In a bucket, likely completion markers arrive after the rest of their directory,
 and only if no file has failed. Those are .metadata, _SUCCESS,
-commit_success.txt and the newest file of each directory. If a file is replaced,
-the old markers above it are deleted first. The files of an archive get no such
-order, so unpack a checkpoint before you load it.` + uploadHelp,
+commit_success.txt and, unless you load an archive, the newest file of each
+directory. If a file is replaced, the old markers above it are deleted first. An
+archive's markers and such files wait in TMPDIR until the archive ends.` + uploadHelp,
 		Example: `  kvctl load ./imagenet/train --prefix train/
   kvctl load shard-000.tar --prefix s3://bucket/extracted
   zcat shard-*.tar.gz | kvctl load -`,
@@ -63,7 +65,7 @@ order, so unpack a checkpoint before you load it.` + uploadHelp,
 				j.client = j.client.ForBulkWrites(j.ctx, []byte(prefix))
 				l := &loader{job: j, prefix: prefix}
 				j.progress.setTotal(uint64(in.size))
-				return l.loadArchives(io.TeeReader(&contextReader{ctx: j.ctx, r: in}, j.progress))
+				return l.loadInOrder(io.TeeReader(&contextReader{ctx: j.ctx, r: in}, j.progress))
 			})
 		},
 	}
@@ -85,6 +87,7 @@ type loader struct {
 	// copying its target's value, so the target must be in this set. Otherwise the link would get a
 	// value that did not come from the archive.
 	stored sync.Map
+	held   heldMembers
 }
 
 var (
@@ -180,13 +183,28 @@ func (l *loader) copyValue(key, target string) (size int64, err error) {
 	if _, ok := l.stored.Load(xxh3.HashString(target)); !ok {
 		return 0, fmt.Errorf("hard link to %q, which was not loaded from the archive", target)
 	}
-	r, err := l.client.Open(l.ctx, []byte(target))
+	r, err := l.openMember(target)
+	if err == nil {
+		defer func() { _ = r.Close() }()
+		size, err = r.Seek(0, io.SeekEnd)
+	}
 	if err != nil {
 		return 0, fmt.Errorf("copy hard link target %q: %w", target, err)
 	}
-	defer func() { _ = r.Close() }()
-	size = r.Size()
 	return size, direct.RepeatUpload(func() error { return l.storeMember(key, io.NewSectionReader(r, 0, size), size) })
+}
+
+// A memberReader reads a member that has been stored or held back.
+type memberReader interface {
+	io.ReadSeekCloser
+	io.ReaderAt
+}
+
+func (l *loader) openMember(key string) (memberReader, error) {
+	if path, ok := l.held.path(key); ok {
+		return os.Open(path)
+	}
+	return l.client.Open(l.ctx, []byte(key))
 }
 
 // storeMember stores a member of a tar archive by calling l.store. It also records whether later
@@ -194,15 +212,19 @@ func (l *loader) copyValue(key, target string) (size int64, err error) {
 func (l *loader) storeMember(key string, r io.Reader, size int64) error {
 	l.stored.Delete(xxh3.HashString(key))
 	err := l.store(key, r, size)
-	if err == nil || errors.Is(err, errUnchanged) {
+	if err == nil || errors.Is(err, errUnchanged) || errors.Is(err, errHeld) {
 		l.stored.Store(xxh3.HashString(key), nil)
 	}
 	return err
 }
 
 // store writes the contents of r, which has the given size, as the value of key. It returns
-// errUnchanged if the key already has that value.
+// errUnchanged if the key already has that value, and errHeld if the write has to wait.
 func (l *loader) store(key string, r io.Reader, size int64) error {
+	isOrdered := l.client.WritesBack()
+	if _, isHeld := l.held.path(key); isHeld || (isOrdered && object.HasMarkerName(key)) {
+		return l.held.hold(key, r)
+	}
 	buf := make([]byte, min(size+1, minTaskBytes))
 	switch old, err := l.client.Open(l.ctx, []byte(key)); {
 	case err == nil:
@@ -211,6 +233,15 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 			if r, err = unlessEqual(r, old, len(buf)); err != nil {
 				return err
 			}
+		}
+		if !isOrdered {
+			break
+		}
+		switch isMarked, err := l.isBelowMarker(key); {
+		case err != nil:
+			return err
+		case isMarked:
+			return l.held.hold(key, r)
 		}
 	case !errors.Is(err, kvd.ErrNotFound):
 		return err

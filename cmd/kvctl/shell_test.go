@@ -15,6 +15,7 @@ import (
 type shell struct {
 	t        *testing.T
 	endpoint string
+	bucket   *s3test.Memory
 }
 
 type shellResult struct {
@@ -29,7 +30,7 @@ func withShell(t *testing.T, f func(*testing.T, shell)) {
 		c := servertest.Start(t, 1, 1, func(cfg *server.Config) {
 			cfg.Stores = append(cfg.Stores, bucket.Store("b", nil))
 		})
-		f(t, shell{t: t, endpoint: c.Configs[0].Join[0]})
+		f(t, shell{t: t, endpoint: c.Configs[0].Join[0], bucket: &bucket})
 	})
 }
 

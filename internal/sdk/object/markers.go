@@ -19,10 +19,11 @@ import (
 // tree: first the newest file of each directory, and then the files with a well-known name. That adds at most two
 // waves for each level of directories.
 
-// HasMarkerName reports whether a key has the name of a common library's completion marker.
-func HasMarkerName(key string) bool {
-	return slices.Contains([]string{".metadata", "_SUCCESS", "commit_success.txt"}, path.Base(key))
-}
+// MarkerNames are the names of the completion markers of common libraries.
+var MarkerNames = []string{".metadata", "_SUCCESS", "commit_success.txt"}
+
+// HasMarkerName reports whether a key has one of the MarkerNames.
+func HasMarkerName(key string) bool { return slices.Contains(MarkerNames, path.Base(key)) }
 
 // A Place is the position of a file in the order of its directory's tree.
 type Place struct {

@@ -1,0 +1,70 @@
+package main
+
+import (
+	"archive/tar"
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+// checkpointArchive returns a checkpoint whose files all contain version, in a random order. The last member is a
+// hard link to a shard.
+func checkpointArchive(t *testing.T, rng *rand.Rand, names []string, version string) string {
+	var archive bytes.Buffer
+	w := tar.NewWriter(&archive)
+	for _, i := range rng.Perm(len(names)) {
+		require.NoError(t, w.WriteHeader(&tar.Header{Name: names[i], Size: int64(len(version))}))
+		_, err := w.Write([]byte(version))
+		require.NoError(t, err)
+	}
+	require.NoError(t, w.WriteHeader(&tar.Header{Typeflag: tar.TypeLink, Name: "step/tied", Linkname: "step/0"}))
+	require.NoError(t, w.Close())
+	return archive.String()
+}
+
+func TestLoadArchiveKeepsMarkerAboveItsData(t *testing.T) {
+	temporary := t.TempDir()
+	t.Setenv("TMPDIR", temporary)
+	names := []string{"step/.metadata", "step/0", "step/1", "step/2", "step/optimizer/0", "step/optimizer/1"}
+	withShell(t, func(t *testing.T, sh shell) {
+		for seed := range uint64(5) {
+			rng := rand.New(rand.NewPCG(seed, 0))
+			dir := fmt.Sprintf("run-%d/", seed)
+			load := "load - --prefix s3://b/" + dir
+			marker := func() string { return string(sh.bucket.Contents(dir + "step/.metadata")) }
+			sh.bucket.Watch(func(changed string) {
+				for _, name := range append(names, "step/tied") {
+					if version := marker(); version != "" {
+						assert.Equal(t, version, string(sh.bucket.Contents(dir+name)), "%s after %s", name, changed)
+					}
+				}
+			})
+
+			previous := ""
+			for _, version := range []string{"first", "other", "longer"} {
+				archive := checkpointArchive(t, rng, names, version)
+				truncated := sh.pipe(strings.TrimRight(archive, "\x00"), load)
+				require.ErrorIs(t, truncated.err, errTruncated)
+				require.Contains(t, truncated.stderr, `"step/.metadata": skipped`)
+				sh.try("flush s3://b/" + dir) // so that the bucket has whatever the failed load has written
+				require.Equal(t, previous, marker())
+
+				require.NoError(t, sh.pipe(archive, load).err)
+				require.Equal(t, version, marker())
+				again := sh.pipe(archive, load)
+				require.NoError(t, again.err)
+				require.Contains(t, again.stdout, "7 unchanged, 0 skipped, 0 failed")
+				previous = version
+			}
+		}
+	})
+	left, err := os.ReadDir(temporary)
+	require.NoError(t, err)
+	require.Empty(t, left)
+}
