@@ -26,6 +26,7 @@ func TestAmbiguousPrefixesChangeNothing(t *testing.T) {
 		refused("mv --prefix step-100 best", "step-100/")
 		refused("cp --prefix step-100 best", "step-100/")
 		refused("mv --prefix step-100/ best", "best/")
+		refused("mv --prefix step-1000 best/", "step-1000/")
 
 		sh.run(in + "mv --prefix step-100/ best/")
 		refused("del --prefix step-100", "step-100/") // as in a retry, now that the directory is gone
