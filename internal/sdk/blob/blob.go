@@ -126,7 +126,6 @@ type Writer struct {
 	own     layout.Manifest // describes the chunks sent so far
 	hash    *xxh3.Hasher    // the running hash of the bytes written so far
 	pending *buffer         // the chunks being filled, or nil
-	block   []byte          // see hashChunks
 
 	reserved int64 // how many bytes of chunks the blob may store
 	refusal  error // the error with which the cluster refused to reserve more room

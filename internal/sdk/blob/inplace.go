@@ -1,14 +1,15 @@
 package blob
 
 import (
-	"encoding/binary"
 	"fmt"
 	"slices"
 	"sync"
 
-	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
+	"github.com/kvd-io/kvd/internal/base/machine"
+	"github.com/kvd-io/kvd/internal/base/protoalias"
 	"github.com/kvd-io/kvd/internal/sdk/session"
 	"github.com/kvd-io/kvd/storage/layout"
 )
@@ -51,6 +52,7 @@ func (w *Writer) WriteMapped(m Mapped) (n int, err error) {
 	}
 	loan := session.NewFileLoan(m.FD)
 	defer loan.Close()
+	parallel := max(machine.Detect().Cores/2, 1) // the node on this host verifies the same bytes meanwhile
 	var inUse sync.WaitGroup
 	for n < len(m.Data) && err == nil {
 		size := batchSize(w.own.Chunks(), w.own.ChunkSize)
@@ -65,7 +67,8 @@ func (w *Writer) WriteMapped(m Mapped) (n int, err error) {
 			continue
 		}
 		inUse.Add(1)
-		place := &inPlace{loan: loan, offset: m.Offset + n, checksums: w.hashChunks(part), inUse: &inUse}
+		checksums := w.hashChunks(part, parallel)
+		place := &inPlace{loan: loan, offset: m.Offset + n, checksums: checksums, inUse: &inUse}
 		w.pending = &buffer{data: slices.Clip(part), inPlace: place}
 		w.flush(false)
 		n += size
@@ -76,26 +79,31 @@ func (w *Writer) WriteMapped(m Mapped) (n int, err error) {
 }
 
 // hashChunks adds whole chunks to the value's digest, and returns the layout.ValueSum of each. Both hashes
-// read a private copy of each block, which is small enough to stay in the CPU's cache.
-func (w *Writer) hashChunks(data []byte) (checksums []uint64) {
-	if w.block == nil {
-		w.block = make([]byte, layout.BlockSize)
+// read a private copy of each chunk. Only the digest must see the chunks in order, and it is a third of the
+// work, so up to parallel goroutines copy and checksum one chunk each, and then take turns at the digest.
+func (w *Writer) hashChunks(data []byte, parallel int) []uint64 {
+	chunks := slices.Collect(slices.Chunk(data, w.own.ChunkSize))
+	checksums := make([]uint64, len(chunks))
+	var hashers errgroup.Group
+	hashers.SetLimit(parallel)
+	last := make(chan struct{})
+	close(last)
+	for i, shared := range chunks {
+		previous := last
+		digested := make(chan struct{})
+		last = digested
+		hashers.Go(func() error {
+			defer close(digested)
+			private := protoalias.Buffers.Get(len(shared))
+			defer protoalias.Buffers.Put(private)
+			copy(*private, shared)
+			checksums[i] = layout.ValueSum(*private)
+			<-previous
+			_, _ = w.hash.Write(*private) // a hash's Write never fails
+			return nil
+		})
 	}
-	var blockSums []byte
-	for chunk := range slices.Chunk(data, w.own.ChunkSize) {
-		blockSums = blockSums[:0]
-		var sum uint64
-		for shared := range slices.Chunk(chunk, layout.BlockSize) {
-			block := w.block[:copy(w.block, shared)]
-			_, _ = w.hash.Write(block) // a hash's Write never fails
-			sum = xxh3.Hash(block)
-			blockSums = binary.LittleEndian.AppendUint64(blockSums, sum)
-		}
-		if layout.BlockSumsSize(len(chunk)) > 0 {
-			sum = layout.SumOfBlockSums(blockSums)
-		}
-		checksums = append(checksums, sum)
-	}
+	_ = hashers.Wait() // none returns an error
 	return checksums
 }
 

@@ -13,11 +13,13 @@ import (
 
 func TestHashChunksAgreesWithLayout(t *testing.T) {
 	for _, chunkSize := range []int{1, layout.BlockSize, layout.BlockSize + 1, layout.ChunkSize} {
-		data := make([]byte, 2*chunkSize)
+		data := make([]byte, 9*chunkSize)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(data) // never fails
-		w := &Writer{own: layout.Manifest{ChunkSize: chunkSize}, hash: xxh3.New()}
-		require.Equal(t, checksumsOf(data, chunkSize), w.hashChunks(data))
-		require.Equal(t, layout.Digest(data), w.hash.Sum128().Bytes())
+		for _, parallel := range []int{1, 3, 16} {
+			w := &Writer{own: layout.Manifest{ChunkSize: chunkSize}, hash: xxh3.New()}
+			require.Equal(t, checksumsOf(data, chunkSize), w.hashChunks(data, parallel))
+			require.Equal(t, layout.Digest(data), w.hash.Sum128().Bytes())
+		}
 	}
 }
 
