@@ -154,7 +154,7 @@ func (j *job) record(name string, size int64, err error) {
 	case err == nil:
 		j.counts.Done++
 		j.counts.Bytes += uint64(size)
-	case errors.Is(err, errHeld):
+	case errors.Is(err, errHeld): // its upload records the result
 	case errors.Is(err, errUnchanged):
 		j.counts.Unchanged++
 	case errors.As(err, new(skipError)):

@@ -18,7 +18,6 @@ import (
 
 	"github.com/kvd-io/kvd/internal/api/kvd"
 	"github.com/kvd-io/kvd/internal/sdk/core"
-	"github.com/kvd-io/kvd/internal/sdk/object"
 	"github.com/kvd-io/kvd/origin/direct"
 )
 
@@ -38,8 +37,9 @@ Requires read and write permission.
 In a bucket, likely completion markers arrive after the rest of their directory,
 and only if no file has failed. Those are .metadata, _SUCCESS,
 commit_success.txt and, unless you load an archive, the newest file of each
-directory. If a file is replaced, the old markers above it are deleted first. An
-archive's markers and such files wait in TMPDIR until the archive ends.` + uploadHelp,
+directory. If a file is replaced, the old markers above it are deleted first.
+An archive's markers, and its files that replace others below a marker, wait in
+TMPDIR until the archive ends. Its markers are always written again.` + uploadHelp,
 		Example: `  kvctl load ./imagenet/train --prefix train/
   kvctl load shard-000.tar --prefix s3://bucket/extracted
   zcat shard-*.tar.gz | kvctl load -`,
@@ -221,11 +221,10 @@ func (l *loader) storeMember(key string, r io.Reader, size int64) error {
 // store writes the contents of r, which has the given size, as the value of key. It returns
 // errUnchanged if the key already has that value, and errHeld if the write has to wait.
 func (l *loader) store(key string, r io.Reader, size int64) error {
-	isOrdered := l.client.WritesBack()
-	if _, isHeld := l.held.path(key); isHeld || (isOrdered && object.HasMarkerName(key)) {
+	buf := make([]byte, min(size+1, minTaskBytes))
+	if l.waitsByName(key) {
 		return l.held.hold(key, r)
 	}
-	buf := make([]byte, min(size+1, minTaskBytes))
 	switch old, err := l.client.Open(l.ctx, []byte(key)); {
 	case err == nil:
 		defer func() { _ = old.Close() }()
@@ -234,13 +233,11 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 				return err
 			}
 		}
-		if !isOrdered {
-			break
-		}
-		switch isMarked, err := l.isBelowMarker(key); {
-		case err != nil:
+		isMarked, err := l.isBelowMarker(key)
+		if err != nil {
 			return err
-		case isMarked:
+		}
+		if isMarked {
 			return l.held.hold(key, r)
 		}
 	case !errors.Is(err, kvd.ErrNotFound):

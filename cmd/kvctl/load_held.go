@@ -23,9 +23,11 @@ var errHeld = errors.New("held back")
 
 // heldMembers are the members of an archive that must wait for its end.
 type heldMembers struct {
-	dir    func() (string, error) // creates the temporary directory on first use
-	paths  sync.Map               // maps a key to the temporary file with its value
-	marked sync.Map               // maps a directory to whether the bucket has a marker in it
+	paths  sync.Map // maps a key to the temporary file with its value
+	marked sync.Map // maps a directory to whether the bucket has a marker in it
+
+	mu  sync.Mutex
+	dir string // has the temporary files; empty until the first one is created
 }
 
 // path returns the temporary file of a key, if the key is held.
@@ -39,35 +41,40 @@ func (h *heldMembers) path(key string) (string, bool) {
 
 // hold copies a member to a temporary file, and returns errHeld.
 func (h *heldMembers) hold(key string, r io.Reader) error {
-	dir, err := h.dir()
-	var f *os.File
-	if err == nil {
-		f, err = os.CreateTemp(dir, "")
-	}
+	f, err := h.create()
 	if err == nil {
 		_, err = io.Copy(f, r)
 		err = errors.Join(err, f.Close())
 	}
-	if err != nil {
-		return fmt.Errorf("keep it in TMPDIR until the end of the archive: %w", err)
+	switch {
+	case errors.Is(err, errTruncated):
+		return err
+	case err != nil:
+		return fmt.Errorf("keep it until the archive ends: %w; set TMPDIR to a writable directory with room for it", err)
 	}
 	h.paths.Store(key, f.Name())
 	return errHeld
 }
 
+func (h *heldMembers) create() (_ *os.File, err error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.dir == "" {
+		if h.dir, err = os.MkdirTemp("", "kvctl-load-"); err != nil {
+			return nil, err
+		}
+	}
+	return os.CreateTemp(h.dir, "")
+}
+
 // loadInOrder loads the archives in r, and then the members that it has held back.
 func (l *loader) loadInOrder(r io.Reader) error {
-	var dir string
-	l.held.dir = sync.OnceValues(func() (_ string, err error) {
-		dir, err = os.MkdirTemp("", "kvctl-load-")
-		return dir, err
-	})
 	err := l.loadArchives(r)
 	l.tasks.Wait()
-	if dir == "" {
+	if l.held.dir == "" {
 		return err
 	}
-	defer func() { _ = os.RemoveAll(dir) }()
+	defer func() { _ = os.RemoveAll(l.held.dir) }()
 
 	pairs := []core.Pair{}
 	for key, path := range l.held.paths.Range {
@@ -75,13 +82,16 @@ func (l *loader) loadInOrder(r io.Reader) error {
 	}
 	if err != nil || l.firstErr != nil {
 		for _, p := range pairs {
-			l.record(p.Target, 0, skipError("it must wait for the rest of the archive"))
+			l.record(p.Target, 0, skipError("it must wait until all other files are loaded"))
 		}
 		return err
 	}
 	record := l.treeOptions().Finished
 	_, err = l.client.UploadTree(l.ctx, core.Tree{Pairs: pairs}, core.TreeOptions{
 		KeepGoing: true,
+		// An equal marker would otherwise stay older than the new members, and a delete would remove it last.
+		Rewrite:  !l.client.Immutable(),
+		Advanced: func(int64) { l.progress.note("loading the files that have waited") },
 		Finished: func(r core.FileResult) {
 			r.Source = r.Target // the user does not know the temporary file
 			record(r)
@@ -93,8 +103,18 @@ func (l *loader) loadInOrder(r io.Reader) error {
 	return err
 }
 
-// isBelowMarker reports whether the bucket has a marker that the archive may replace, in a directory above key.
+// waitsByName reports whether a member is a marker, or repeats the name of a member that is held.
+func (l *loader) waitsByName(key string) bool {
+	_, isHeld := l.held.path(key)
+	return isHeld || (l.client.WritesBack() && object.HasMarkerName(key))
+}
+
+// isBelowMarker reports whether the bucket has a marker in a directory above key. It ignores the directories above
+// the prefix, because the archive cannot replace their markers.
 func (l *loader) isBelowMarker(key string) (bool, error) {
+	if !l.client.WritesBack() {
+		return false, nil
+	}
 	for _, dir := range dirset.Ancestors(key) {
 		if len(dir) < len(dirset.Dir(l.prefix)) {
 			continue

@@ -59,7 +59,7 @@ func TestLoadArchiveKeepsMarkerAboveItsData(t *testing.T) {
 				require.Equal(t, version, marker())
 				again := sh.pipe(archive, load)
 				require.NoError(t, again.err)
-				require.Contains(t, again.stdout, "7 unchanged, 0 skipped, 0 failed")
+				require.Contains(t, again.stdout, "6 unchanged, 0 skipped, 0 failed")
 				previous = version
 			}
 		}
@@ -67,4 +67,19 @@ func TestLoadArchiveKeepsMarkerAboveItsData(t *testing.T) {
 	left, err := os.ReadDir(temporary)
 	require.NoError(t, err)
 	require.Empty(t, left)
+}
+
+func TestLoadArchiveKeepsEqualMarkerNewest(t *testing.T) {
+	withShell(t, func(t *testing.T, sh shell) {
+		rng := rand.New(rand.NewPCG(1, 0))
+		names := []string{"step/_SUCCESS", "step/0", "step/1"}
+		for _, count := range []int{2, 3} {
+			archive := checkpointArchive(t, rng, names[:count], "same")
+			require.NoError(t, sh.pipe(archive, "load - --prefix s3://b/run/").err)
+		}
+		sh.bucket.Watch(func(changed string) {
+			assert.Nil(t, sh.bucket.Contents("run/step/_SUCCESS"), "the marker has outlasted %s", changed)
+		})
+		require.Contains(t, sh.run("del --prefix s3://b/run/step/"), "deleted 4 keys")
+	})
 }

@@ -38,7 +38,7 @@ func (m PrefixMode) checkCopy(items []kvd.Item, src, dst []byte) error {
 		return errAmbiguousTarget(string(dst), string(it.Key), string(dst)+string(it.Key[len(src):]))
 	}
 	// The rest of each key begins with a slash, so replacing "step-100" by "best/" would create "best//model.pt".
-	if len(items) > 0 && m.mayNameDirectory(src) && (len(dst) == 0 || bytes.HasSuffix(dst, []byte("/"))) {
+	if len(items) > 0 && m.mayNameDirectory(src) && bytes.HasSuffix(dst, []byte("/")) {
 		return errAmbiguousTarget(string(src), string(items[0].Key), string(dst)+string(items[0].Key[len(src):]))
 	}
 	return nil

@@ -62,6 +62,9 @@ type TreeOptions struct {
 	KeepGoing bool
 	// Exclusive ignores the targets that exist, so that [IfAbsent] fails even for an equal one.
 	Exclusive bool
+	// Rewrite writes even the targets that are equal. It suits a caller that has written other files itself, which
+	// those targets may mark as complete.
+	Rewrite bool
 	// DryRun only passes the files to Finished, in the order in which they would be written.
 	DryRun bool
 	// SkipInvalid, if set, lets a copy do without the names that a listing omits, and gets their description.

@@ -89,7 +89,7 @@ func (t *transfer) chooseTargets(waves [][]*treeFile) (outdated map[string]bool)
 	earlier := map[string]dirState{}
 	for _, wave := range waves {
 		for _, f := range wave {
-			f.keep = f.equal
+			f.keep = f.equal && !t.Rewrite
 			if f.old == nil || !mayReplace || (!f.Recorded && !f.Delayed) {
 				continue
 			}
