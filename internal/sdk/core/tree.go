@@ -116,8 +116,8 @@ type transfer struct {
 	renames  bool
 
 	ordered bool // the files are written in waves
-	// isNew reports whether the directory of the targets was empty when the transfer began.
-	isNew func() bool
+	// isNew reports whether a target is in a directory that was empty when the transfer began.
+	isNew func(target string) bool
 
 	mu      sync.Mutex // also serializes the functions of TreeOptions
 	done    int64
@@ -139,17 +139,31 @@ type treeFile struct {
 
 // begin starts the work that need not wait for the sources. The caller must call the result before it returns.
 func (t *transfer) begin(ctx context.Context) (wait func()) {
+	dir := t.targetDir()
 	var isEmpty bool
 	listed := make(chan struct{})
 	go func() {
 		defer close(listed)
-		isEmpty = t.to.isEmpty(ctx, dirset.Dir(t.targetPrefix()))
+		isEmpty = t.to.isEmpty(ctx, dir)
 	}()
-	t.isNew = func() bool {
+	t.isNew = func(target string) bool {
 		<-listed
-		return isEmpty
+		return isEmpty && strings.HasPrefix(target, dir)
 	}
 	return func() { <-listed }
+}
+
+// targetDir returns the directory that is likely to have all targets. fsspec names a directory itself among the
+// pairs, in case it is a file too. That pair must not widen the result to the parent, which is rarely empty.
+func (t *transfer) targetDir() string {
+	if len(t.tree.Pairs) > 1 {
+		dir := slices.MinFunc(t.tree.Pairs, func(a, b Pair) int { return cmp.Compare(a.Target, b.Target) }).Target + "/"
+		isOutside := func(p Pair) bool { return !strings.HasPrefix(p.Target+"/", dir) }
+		if !slices.ContainsFunc(t.tree.Pairs, isOutside) {
+			return dir
+		}
+	}
+	return dirset.Dir(t.targetPrefix())
 }
 
 func (t *transfer) targetPrefix() string {

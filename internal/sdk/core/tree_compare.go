@@ -71,10 +71,14 @@ func (t *transfer) prepareTargets(ctx context.Context, waves [][]*treeFile) erro
 
 // listTargets returns the targets that exist. A writer that may not list finds none.
 func (t *transfer) listTargets(ctx context.Context, files []*treeFile) ([]kvd.Item, error) {
-	if t.Exclusive || t.isNew() {
+	if t.Exclusive {
 		return nil, nil
 	}
 	keys := convert(files, func(f *treeFile) string { return f.Target })
+	keys = slices.DeleteFunc(keys, t.isNew)
+	if len(keys) == 0 {
+		return nil, nil
+	}
 	items, err := t.to.inWriteOrder(ctx, t.to.listKeys(ctx, keys))
 	if errors.Is(err, kvd.ErrDenied) || errors.Is(err, kvd.ErrOriginDenied) {
 		return nil, nil
