@@ -38,8 +38,8 @@ In a bucket, likely completion markers arrive after the rest of their directory,
 and only if no file has failed. Those are .metadata, _SUCCESS,
 commit_success.txt and, unless you load an archive, the newest file of each
 directory. If a file is replaced, the old markers above it are deleted first.
-An archive's markers, and its files that replace others below a marker, wait in
-TMPDIR until the archive ends. Its markers are always written again.` + uploadHelp,
+An archive's markers, and its changes below a marker that the bucket has, wait
+in TMPDIR until the archive ends. Its markers are always written again.` + uploadHelp,
 		Example: `  kvctl load ./imagenet/train --prefix train/
   kvctl load shard-000.tar --prefix s3://bucket/extracted
   zcat shard-*.tar.gz | kvctl load -`,
@@ -233,15 +233,15 @@ func (l *loader) store(key string, r io.Reader, size int64) error {
 				return err
 			}
 		}
-		isMarked, err := l.isBelowMarker(key)
-		if err != nil {
-			return err
-		}
-		if isMarked {
-			return l.held.hold(key, r)
-		}
 	case !errors.Is(err, kvd.ErrNotFound):
 		return err
+	}
+	isMarked, err := l.isBelowMarker(key)
+	if err != nil {
+		return err
+	}
+	if isMarked {
+		return l.held.hold(key, r)
 	}
 	w, err := l.client.Create(l.ctx, []byte(key), core.ExpectedSize(size))
 	if err != nil {

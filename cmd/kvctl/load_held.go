@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"sync"
 
@@ -14,7 +15,7 @@ import (
 )
 
 // An archive can be a pipe, so its members cannot be sorted before they are written. But in a bucket, the order
-// matters for only two kinds of member: a completion marker, and a member that would replace a file below a marker.
+// matters for only two kinds of member: a completion marker, and a change below a marker that the bucket has.
 // The loader holds those back in temporary files. Once all other members are stored, the SDK uploads the held ones
 // by the rules for a directory.
 
@@ -24,7 +25,7 @@ var errHeld = errors.New("held back")
 // heldMembers are the members of an archive that must wait for its end.
 type heldMembers struct {
 	paths  sync.Map // maps a key to the temporary file with its value
-	marked sync.Map // maps a directory to whether the bucket has a marker in it
+	marked sync.Map // maps a directory to a function that calls hasMarker once
 
 	mu  sync.Mutex
 	dir string // has the temporary files; empty until the first one is created
@@ -43,14 +44,14 @@ func (h *heldMembers) path(key string) (string, bool) {
 func (h *heldMembers) hold(key string, r io.Reader) error {
 	f, err := h.create()
 	if err == nil {
-		_, err = io.Copy(f, r)
+		_, err = io.Copy(struct{ io.Writer }{f}, r) // File.ReadFrom would report an error of r as its own
 		err = errors.Join(err, f.Close())
 	}
-	switch {
-	case errors.Is(err, errTruncated):
-		return err
-	case err != nil:
+	if local, ok := errors.AsType[*fs.PathError](err); ok && local.Op != "read" {
 		return fmt.Errorf("keep it until the archive ends: %w; set TMPDIR to a writable directory with room for it", err)
+	}
+	if err != nil {
+		return err
 	}
 	h.paths.Store(key, f.Name())
 	return errHeld
@@ -86,17 +87,16 @@ func (l *loader) loadInOrder(r io.Reader) error {
 		}
 		return err
 	}
-	record := l.treeOptions().Finished
-	_, err = l.client.UploadTree(l.ctx, core.Tree{Pairs: pairs}, core.TreeOptions{
-		KeepGoing: true,
-		// An equal marker would otherwise stay older than the new members, and a delete would remove it last.
-		Rewrite:  !l.client.Immutable(),
-		Advanced: func(int64) { l.progress.note("loading the files that have waited") },
-		Finished: func(r core.FileResult) {
-			r.Source = r.Target // the user does not know the temporary file
-			record(r)
-		},
-	})
+	o := l.treeOptions()
+	o.KeepGoing = true
+	o.Remainder = true
+	o.Planned = func(bytes int64) { l.progress.setTotal(uint64(bytes)) }
+	record := o.Finished
+	o.Finished = func(r core.FileResult) {
+		r.Source = r.Target // the user does not know the temporary file
+		record(r)
+	}
+	_, err = l.client.UploadTree(l.ctx, core.Tree{Pairs: pairs}, o)
 	if l.firstErr != nil {
 		return nil // the job reports that error, under the member's name
 	}
@@ -119,7 +119,9 @@ func (l *loader) isBelowMarker(key string) (bool, error) {
 		if len(dir) < len(dirset.Dir(l.prefix)) {
 			continue
 		}
-		if marked, err := l.hasMarker(dir); marked || err != nil {
+		lookUp, _ := l.held.marked.LoadOrStore(dir, sync.OnceValues(func() (bool, error) { return l.hasMarker(dir) }))
+		marked, err := lookUp.(func() (bool, error))()
+		if marked || err != nil {
 			return marked, err
 		}
 	}
@@ -127,17 +129,12 @@ func (l *loader) isBelowMarker(key string) (bool, error) {
 }
 
 func (l *loader) hasMarker(dir string) (bool, error) {
-	if marked, ok := l.held.marked.Load(dir); ok {
-		return marked.(bool), nil
-	}
-	marked := false
 	for _, name := range object.MarkerNames {
 		_, err := l.client.Stat(l.ctx, []byte(dir+name))
-		if err != nil && !errors.Is(err, kvd.ErrNotFound) {
-			return false, err
+		isAbsent := errors.Is(err, kvd.ErrNotFound) || errors.Is(err, kvd.ErrInvalid) // the key may be too long
+		if !isAbsent {
+			return err == nil, err
 		}
-		marked = marked || err == nil
 	}
-	l.held.marked.Store(dir, marked)
-	return marked, nil
+	return false, nil
 }

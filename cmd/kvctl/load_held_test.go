@@ -83,3 +83,22 @@ func TestLoadArchiveKeepsEqualMarkerNewest(t *testing.T) {
 		require.Contains(t, sh.run("del --prefix s3://b/run/step/"), "deleted 4 keys")
 	})
 }
+
+func TestLoadArchiveChangesNothingBelowMarkerUntilItsEnd(t *testing.T) {
+	withShell(t, func(t *testing.T, sh shell) {
+		const load = "load - --prefix s3://b/run/"
+		rng := rand.New(rand.NewPCG(1, 0))
+		names := []string{"step/_SUCCESS", "step/0", "step/sub/1", "step/2"}
+		require.NoError(t, sh.pipe(checkpointArchive(t, rng, names[:3], "old"), load).err)
+		before := sh.run("ls s3://b/run/")
+
+		correction := checkpointArchive(t, rng, names[1:], "new")
+		require.ErrorIs(t, sh.pipe(strings.TrimRight(correction, "\x00"), load).err, errTruncated)
+		require.Equal(t, before, sh.run("ls s3://b/run/"))
+
+		// This archive has no marker, so the old one stays, and none of its files may be missing at any time.
+		sh.bucket.Watch(func(changed string) { assert.NotNil(t, sh.bucket.Contents(changed), changed) })
+		require.NoError(t, sh.pipe(correction, load).err)
+		require.Equal(t, "new", string(sh.bucket.Contents("run/step/2")))
+	})
+}

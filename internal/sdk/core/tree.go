@@ -62,9 +62,10 @@ type TreeOptions struct {
 	KeepGoing bool
 	// Exclusive ignores the targets that exist, so that [IfAbsent] fails even for an equal one.
 	Exclusive bool
-	// Rewrite writes even the targets that are equal. It suits a caller that has written other files itself, which
-	// those targets may mark as complete.
-	Rewrite bool
+	// Remainder says that an upload's files are temporary copies, and that the caller has written the rest of their
+	// tree. Only their names then show which are markers. Even an equal target is written again, because it may mark
+	// the caller's files as complete.
+	Remainder bool
 	// DryRun only passes the files to Finished, in the order in which they would be written.
 	DryRun bool
 	// SkipInvalid, if set, lets a copy do without the names that a listing omits, and gets their description.

@@ -90,10 +90,11 @@ func (t *transfer) listTargets(ctx context.Context, files []*treeFile) ([]kvd.It
 func (t *transfer) chooseTargets(waves [][]*treeFile) (outdated map[string]bool) {
 	outdated = map[string]bool{}
 	mayReplace := !copyOptions(t.Write).IfAbsent
+	rewrites := t.Remainder && !t.to.Immutable()
 	earlier := map[string]dirState{}
 	for _, wave := range waves {
 		for _, f := range wave {
-			f.keep = f.equal && !t.Rewrite
+			f.keep = f.equal && !rewrites
 			if f.old == nil || !mayReplace || (!f.Recorded && !f.Delayed) {
 				continue
 			}

@@ -48,7 +48,7 @@ func (t *transfer) uploadTree(ctx context.Context) error {
 	}
 	files := w.files
 	object.DelayLikelyMarkers(convert(files, func(f *treeFile) object.PlacedFile {
-		return object.PlacedFile{Key: f.Target, ModTime: f.item.ModTime, Place: &f.Place}
+		return object.PlacedFile{Key: f.Target, ModTime: f.item.ModTime, IgnoreTime: t.Remainder, Place: &f.Place}
 	}))
 	slices.SortStableFunc(files, func(a, b *treeFile) int { return a.Compare(b.Place) })
 	return t.run(ctx, files)

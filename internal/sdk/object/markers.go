@@ -43,8 +43,9 @@ func later(a, b Place) Place { return slices.MaxFunc([]Place{a, b}, Place.Compar
 
 // A PlacedFile is an argument of DelayLikelyMarkers.
 type PlacedFile struct {
-	Key     string
-	ModTime time.Time
+	Key        string
+	ModTime    time.Time
+	IgnoreTime bool // being the newest does not make the file a likely marker
 	*Place
 }
 
@@ -96,7 +97,7 @@ func groupByLikelihood(files []PlacedFile) (groups [3][]PlacedFile) {
 		case f.Recorded, strings.HasSuffix(f.Key, "/"):
 		case HasMarkerName(f.Key):
 			group = 2
-		case f.ModTime.Equal(newest):
+		case f.ModTime.Equal(newest) && !f.IgnoreTime:
 			group = 1
 		}
 		f.Delayed = group > 0
