@@ -37,7 +37,9 @@ Requires read and write permission.
 In a bucket, likely completion markers arrive after the rest of their directory,
 and only if no file has failed. Those are .metadata, _SUCCESS,
 commit_success.txt and, unless you load an archive, the newest file of each
-directory. If a file is replaced, the old markers above it are deleted first.
+directory. Before a file is replaced, the markers above it that the source also
+has are deleted. Any other marker stays.
+
 An archive's markers, and its changes below a marker that the bucket has, wait
 in TMPDIR until the archive ends. Its markers are always written again.` + uploadHelp,
 		Example: `  kvctl load ./imagenet/train --prefix train/
