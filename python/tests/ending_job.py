@@ -154,11 +154,11 @@ def in_pool():
         pool.map(task, [0])
 
 
-def in_executor():
+def in_executor(work=task):
     from concurrent.futures import ProcessPoolExecutor
 
     with ProcessPoolExecutor(1) as executor:
-        executor.submit(task).result()
+        executor.submit(work).result()
 
 
 def in_joblib():
@@ -209,7 +209,11 @@ PROCESSES = kinds(
         "forkserver": lambda: in_child("forkserver"),
         "os.fork": in_plain_fork,
     },
-    workers={"pool": in_pool, "executor": in_executor},
+    workers={
+        "pool": in_pool,
+        "executor": in_executor,
+        "pool of an executor": lambda: in_executor(in_pool),
+    },
 )
 LIBRARY_PROCESSES = kinds({"rank": in_rank}, workers={"joblib": in_joblib, "loader": in_loader})
 

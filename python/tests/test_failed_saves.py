@@ -594,6 +594,13 @@ def end_at_exit():
 def nested():
     import kvd
     executor().submit(begin).result()
+def below(depth, *tasks):
+    with executor() as e:
+        for task in [(below, depth - 1, *tasks)] if depth else [(task,) for task in tasks]:
+            e.submit(*task).result()
+def in_pool():
+    with context.Pool(2, maxtasksperchild=1) as pool:
+        pool.map(begin, range(5), 1)
 """
 FILES_OF_WORKERS = {
     "later task": (
@@ -609,6 +616,10 @@ FILES_OF_WORKERS = {
     "result is ignored": ("executor().submit(begin)", 1),
     "short-lived workers": ("context.Pool(2, maxtasksperchild=1).map(begin, range(3), 1)", 1),
     "worker of a worker": ("executor().submit(nested).result()", 1),
+    "two ancestors lack kvd": ("below(1, begin)", 1),
+    "three ancestors lack kvd": ("below(2, begin)", 1),
+    "later task of a nested worker": ("below(1, begin, end)", 0),
+    "pool of a worker": ("below(0, in_pool)", 1),
 }
 
 
@@ -622,6 +633,37 @@ def test_file_outlasts_a_task_and_the_main_process_lacks_kvd(client, key, name):
     assert client.get(key, None) == (None if status else b"new")
     (ledger,) = set(result.stdout.split())
     assert not os.path.exists(ledger)
+
+
+def test_worker_that_only_reads_leaves_kvd_out_of_the_main_process(key):
+    script = f"""
+import atexit, sys
+atexit.register(lambda: print("kvd" in sys.modules))
+import multiprocessing
+def read():
+    import kvd
+    return kvd.Client().get({key!r}, None)
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    pool.apply(read)
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "False\n", "")
+
+
+def test_request_of_a_worker_imports_nothing_in_its_parent():
+    script = """
+import multiprocessing, sys
+def use_kvd():
+    import kvd
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    pool.apply(int)
+    before = set(sys.modules)
+    pool.apply(use_kvd)
+    assert multiprocessing.current_process()._kvd_requests
+    assert set(sys.modules) == before, set(sys.modules) - before
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
 
 
 def test_other_process_settles_a_loss(fs, path):

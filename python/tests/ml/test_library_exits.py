@@ -2,6 +2,8 @@
 
 import io
 import itertools
+import subprocess
+import sys
 
 import pytest
 import test_exit
@@ -33,6 +35,27 @@ path = test_failed_saves.path
 def test_ending(writable_s3, key, process, cell):
     opener, ending, bucket = cell
     check(writable_s3, key, opener, ending, process, bucket)
+
+
+def test_loss_in_a_batch_that_nobody_reads(fs, path):
+    script = f"""
+import multiprocessing, fsspec
+from torch.utils.data import DataLoader
+read, written = (multiprocessing.get_context("fork").Event() for _ in range(2))
+def load(indexes):
+    fs = fsspec.filesystem("kvd")
+    if indexes == [1]:
+        read.wait()
+        fs.open({path!r}, "wb").write(b"fragment")
+        written.set()
+batches = iter(DataLoader([0, 1], num_workers=1, collate_fn=load, multiprocessing_context="fork"))
+next(batches)
+read.set()
+written.wait()
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert result.returncode == 1 and "the process fails: discarded" in result.stderr, result.stderr
+    assert fs.cat(path) == OLD
 
 
 LOAD = "list(DataLoader([0], num_workers=1, collate_fn=save, multiprocessing_context={!r}))"

@@ -86,7 +86,6 @@ class _Save:
         _open[self] = self.describe_loss(*_UNCLOSED)
         if not _posted and not _spare_entries:  # which are places in the current ledger
             _ledger.fall_back(_take_over)
-        _ledger.announce()  # a worker may lose the file after it has sent its last result
         if processes.is_daemon():  # so it may get no chance to report an open file
             self._post(_open[self])
         if not sys.is_finalizing():
@@ -364,7 +363,7 @@ def _raise_at_exit() -> None:
 
 
 def _take_over(path: str) -> None:
-    """Make a parent that is exiting answer for the losses in the ledger of its workers."""
+    """Make a main process that is exiting answer for the losses in the ledger of its workers."""
 
     def adopt_all() -> None:
         for fields in take_file(path):

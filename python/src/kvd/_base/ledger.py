@@ -9,7 +9,7 @@ reaches a disk. Children open it through /proc, which fails once the owner is go
 in a dictionary that `multiprocessing` hands down with every start method.
 
 If only the workers have imported kvd, no process can keep such a file until the end. They then
-*fall back* on a file in /dev/shm, and ask their parent to read and remove it at exit. They can
+*fall back* on a file in /dev/shm, and ask the main process to read and remove it at exit. They can
 write there, because the semaphores of the workers' queues are in it too. Failing each task that
 ends with an open file would be simpler, but a later task may close that file.
 
@@ -31,7 +31,7 @@ import os
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from . import processes
+from . import processes, relay
 
 _PENDING = b"+"
 _SETTLED = b"-"
@@ -73,12 +73,12 @@ class Ledger:
     def fall_back(self, take_over: Callable[[str], None]) -> None:
         """In a worker that can reach no owner, continue in a file that its siblings share.
 
-        Once that file exists, the parent is asked to call `take_over` with its path at exit.
+        If that file exists when the main process exits, it calls `take_over` with the path.
         """
         if self._shared_path() or not processes.is_worker() or self.is_reachable:
             return
         path = self._path_under(processes.current_child()._parent_pid)
-        if processes.call_at_parent_exit(take_over, path, when=lambda: os.path.exists(path)):
+        if relay.call_at_main_exit(take_over, path):
             _inherited()[f"{self._name}-path"] = path
 
     def of_earlier_workers(self) -> Ledger | None:
@@ -89,12 +89,6 @@ class Ledger:
         ledger = copy.copy(self)
         ledger._path = path
         return ledger
-
-    def announce(self) -> None:
-        """After `fall_back`, make sure that the parent will look for later entries."""
-        if self._shared_path():
-            with contextlib.suppress(OSError):
-                self._open("ab").close()
 
     def post(self, fields: dict[str, Any], entry: Entry | None = None) -> Entry | None:
         """Write an entry, in place of `entry` if given. Return None if the owner cannot get it."""
@@ -150,12 +144,9 @@ class Ledger:
 
 def take_file(path: str) -> list[dict[str, Any]]:
     """Remove the file of `Ledger.fall_back`, and return the entries that are not settled."""
-    try:
-        with open(path, "rb") as file:
-            os.remove(path)
-            return list(_parse(file.read()).values())
-    except FileNotFoundError:  # each of the workers has asked for this call
-        return []
+    with open(path, "rb") as file:
+        os.remove(path)
+        return list(_parse(file.read()).values())
 
 
 def _parse(contents: bytes) -> dict[Entry, dict[str, Any]]:
