@@ -659,8 +659,23 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
     pool.apply(int)
     before = set(sys.modules)
     pool.apply(use_kvd)
-    assert multiprocessing.current_process()._kvd_requests
+    assert sys._kvd_requests
     assert set(sys.modules) == before, set(sys.modules) - before
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+
+
+def test_request_arrives_while_the_parent_imports_multiprocess():
+    script = """
+import concurrent.futures, multiprocessing, sys, types
+def use_kvd():
+    import kvd
+with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as workers:
+    workers.submit(int).result()
+    for name in "multiprocess", "multiprocess.process", "multiprocess.util":
+        sys.modules[name] = types.ModuleType(name)
+    workers.submit(use_kvd).result()
 """
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert result.returncode == 0, result.stderr

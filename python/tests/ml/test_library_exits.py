@@ -37,6 +37,37 @@ def test_ending(writable_s3, key, process, cell):
     check(writable_s3, key, opener, ending, process, bucket)
 
 
+@pytest.mark.parametrize(
+    ("outer", "inner"),
+    [("in_pool", "in_executor"), ("in_executor", "in_pool"), ("in_process", "in_pool")],
+)
+def test_loss_below_workers_of_two_packages(fs, path, outer, inner):
+    script = f"""
+import concurrent.futures, multiprocessing, sys, fsspec, multiprocess
+context = multiprocessing.get_context("fork")
+multiprocess.set_start_method("fork")
+def in_executor(task):
+    with concurrent.futures.ProcessPoolExecutor(1, context) as workers:
+        workers.submit(task).result()
+def in_pool(task):
+    with multiprocess.Pool(1) as pool:
+        pool.apply(task)
+def in_process(task):
+    child = context.Process(target=task)
+    child.start()
+    child.join()
+    sys.exit(child.exitcode)
+def save():
+    fsspec.filesystem("kvd").open({path!r}, "wb").write(b"fragment")
+def start_saver():
+    {inner}(save)
+{outer}(start_saver)
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert result.returncode == 1 and "the process fails: discarded" in result.stderr, result.stderr
+    assert fs.cat(path) == OLD
+
+
 def test_loss_in_a_batch_that_nobody_reads(fs, path):
     script = f"""
 import multiprocessing, fsspec

@@ -363,7 +363,7 @@ def _raise_at_exit() -> None:
 
 
 def _take_over(path: str) -> None:
-    """Make a main process that is exiting answer for the losses in the ledger of its workers."""
+    """Make an ancestor that is exiting answer for the losses in the ledger of its workers."""
 
     def adopt_all() -> None:
         for fields in take_file(path):

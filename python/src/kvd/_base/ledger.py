@@ -9,7 +9,7 @@ reaches a disk. Children open it through /proc, which fails once the owner is go
 in a dictionary that `multiprocessing` hands down with every start method.
 
 If only the workers have imported kvd, no process can keep such a file until the end. They then
-*fall back* on a file in /dev/shm, and ask the main process to read and remove it at exit. They can
+*fall back* on a file in /dev/shm, and ask an ancestor to read and remove it at exit. They can
 write there, because the semaphores of the workers' queues are in it too. Failing each task that
 ends with an open file would be simpler, but a later task may close that file.
 
@@ -73,12 +73,13 @@ class Ledger:
     def fall_back(self, take_over: Callable[[str], None]) -> None:
         """In a worker that can reach no owner, continue in a file that its siblings share.
 
-        If that file exists when the main process exits, it calls `take_over` with the path.
+        If that file exists when the nearest ancestor that is no worker exits, that ancestor calls
+        `take_over` with the path. Only the worker's siblings and its parent can settle its entries.
         """
         if self._shared_path() or not processes.is_worker() or self.is_reachable:
             return
         path = self._path_under(processes.current_child()._parent_pid)
-        if relay.call_at_main_exit(take_over, path):
+        if relay.call_at_exit_above(take_over, path):
             _inherited()[f"{self._name}-path"] = path
 
     def of_earlier_workers(self) -> Ledger | None:

@@ -1,7 +1,8 @@
-"""Lets a worker leave an exit step to a main process that has not imported kvd.
+"""Lets a worker leave an exit step to an ancestor that has not imported kvd.
 
 Such a process runs only what it unpickles, so the *request* travels with the worker's next result.
-A parent that is itself a worker passes the request on with its own next result.
+A parent that is itself a worker passes the request on with its own next result. A request thus
+arrives whenever the program waits for the task that made it.
 
 The parent unpickles results in a thread, and an import in that thread would deadlock a worker that
 the pool forks meanwhile. The request therefore carries this module's code, which imports only what
@@ -9,7 +10,6 @@ every parent of a worker has loaded, and the step stays pickled until the exit.
 """
 
 import marshal
-import multiprocessing
 import os
 import pickle
 import sys
@@ -29,68 +29,95 @@ _RESULT_QUEUES = {
     "torch.utils.data._utils.worker._worker_loop": 3,
     "torchdata.stateful_dataloader.worker._worker_loop": 3,
 }
+# The library datasets starts its workers with `multiprocess`, a copy of the standard package.
+_PACKAGES = "multiprocess", "multiprocessing"
+_CODE = sys._getframe().f_code
 _IN_PARENT = "kvd_request"  # this module's name when it runs as a request
 
 
-def call_at_main_exit(step: "Callable[[str], None]", path: str) -> bool:
+def call_at_exit_above(step: "Callable[[str], None]", path: str) -> bool:
     """Make the nearest ancestor that is no worker call `step(path)` at exit, if that file exists.
 
     Return False if this process is not the worker of a known pool, executor or loader.
     """
-    loader: Any = sys.modules[__name__].__loader__
-    code = marshal.dumps(loader.get_code(__name__))
-    return _send(code, pickle.dumps(_Call(step, path)), path)
-
-
-def _send(code: bytes, step: bytes, path: str) -> bool:
-    pipe = _result_pipe()
-    if pipe is None:
+    unsent = _unsent_requests()
+    if unsent is None:
         return False
-    send = pipe._send_bytes  # a queue's thread may have looked up the public method already
-    unsent = [(code, step, path)]
-
-    def send_with_request(result: bytes) -> None:
-        if unsent:
-            result = _request(*unsent.pop()) + result
-        send(result)
-
-    pipe._send_bytes = send_with_request
+    unsent[path] = pickle.dumps(_Call(step, path))
     return True
 
 
-def _result_pipe() -> "Any":
-    for module in filter(None, (sys.modules.get("multiprocess"), multiprocessing)):
-        process: Any = module.current_process()
-        target = getattr(process, "_target", None)
-        name = f"{getattr(target, '__module__', '')}.{getattr(target, '__name__', '')}"
-        if name in _RESULT_QUEUES:
-            return process._args[_RESULT_QUEUES[name]]._writer
-    return None
+def current_child() -> "Any":
+    """Return the `Process` object of this process, or None if it was not started as one."""
+    processes = [current() for current in _loaded("process", "current_process")]
+    children = [process for process in processes if process._parent_pid]
+    # A fork that one package has made keeps its parent's object in the other package.
+    return max(children, key=lambda child: child._parent_pid == os.getppid(), default=None)
 
 
-def _request(code: bytes, step: bytes, path: str) -> bytes:
+def target_name() -> str:
+    """Return the full name of the function that this child process was started to run."""
+    target = getattr(current_child(), "_target", None)
+    return f"{getattr(target, '__module__', '')}.{getattr(target, '__name__', '')}"
+
+
+def _loaded(module: str, name: str) -> "list[Any]":
+    """Return an attribute of each package's module, unless its import has not got that far."""
+    modules = [sys.modules.get(f"{package}.{module}") for package in _PACKAGES]
+    return [getattr(each, name) for each in modules if hasattr(each, name)]
+
+
+def _unsent_requests() -> "dict[str, bytes] | None":
+    """Return the steps, by path, that this worker's next result will carry."""
+    position = _RESULT_QUEUES.get(target_name())
+    if position is None:
+        return None
+    pipe = current_child()._args[position]._writer
+    send = pipe._send_bytes  # a queue's thread may have looked up the public method already
+    first: dict[str, bytes] = {}
+    unsent: dict[str, bytes] = vars(pipe).setdefault("_kvd_unsent", first)
+
+    def send_with_requests(result: bytes) -> None:
+        while unsent:
+            result = _request(*unsent.popitem()) + result
+        send(result)
+
+    if unsent is first:
+        pipe._send_bytes = send_with_requests
+    return unsent
+
+
+def _request(path: str, step: bytes) -> bytes:
     """Return the opcodes that call `_receive`, and that can precede any pickle."""
     import pickletools
 
-    # The result numbers its objects from zero, so these opcodes must not memoize any. They would if
-    # an object occurred twice, which the nested pickle prevents.
-    namespace = {"__name__": _IN_PARENT, "arguments": pickle.dumps((code, step, path))}
-    call = _Call(exec, _Call(marshal.loads, code), namespace)
+    code = _Call(marshal.loads, marshal.dumps(_CODE))
+    call = _Call(exec, code, {"__name__": _IN_PARENT, "arguments": (path, step)})
+    # The result numbers its objects from zero, so these opcodes must not memoize any.
     opcodes = pickletools.optimize(pickle.dumps(call, protocol=3))
     return opcodes.removesuffix(pickle.STOP) + pickle.POP
 
 
-def _receive(code: bytes, step: bytes, path: str) -> None:
-    from multiprocessing.util import Finalize
-
+def _receive(path: str, step: bytes) -> None:
     # Siblings send the same request, and a pool may start a new worker for every task.
-    received = vars(multiprocessing.current_process()).setdefault("_kvd_requests", set())
-    if path in received:
+    received = vars(sys).setdefault("_kvd_requests", set())
+    if (os.getpid(), path) in received:
         return
-    received.add(path)
-    if not _send(code, step, path):
-        # Finalizers of negative priority run after the remaining children have ended.
-        Finalize(None, lambda: os.path.exists(path) and pickle.loads(step), exitpriority=-1)
+    received.add((os.getpid(), path))
+
+    unsent = _unsent_requests()
+    if unsent is None:
+        unsent = {}
+    unsent[path] = step
+
+    def run_if_unsent() -> None:
+        if unsent.pop(path, None) and os.path.exists(path):
+            pickle.loads(step)
+
+    # A child runs the finalizers of only the package that has started it. Those of negative
+    # priority come after that package's remaining children have ended.
+    for finalize in _loaded("util", "Finalize"):
+        finalize(None, run_if_unsent, exitpriority=-1)
 
 
 class _Call:
@@ -104,4 +131,4 @@ class _Call:
 
 
 if __name__ == _IN_PARENT:
-    _receive(*pickle.loads(globals()["arguments"]))
+    _receive(*globals()["arguments"])
