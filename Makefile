@@ -209,8 +209,8 @@ test-full: ## run fast and slow tests with random seeds
 
 # kvd-csi is tested as a real process, so it is the program that needs the detector, and not its tests.
 race: build ## run the fast tests of the core and the front ends under the race detector (needs root and fuse3)
-	@CGO_ENABLED=1 $(GOTEST) $(SHORT_FLAGS) -race -skip '$(RACE_SKIP)' $(TEST_FLAGS) $(RACE_PKGS)
-	@CGO_ENABLED=1 $(GOTEST) $(SHORT_FLAGS) -race -run '$(RACE_TESTS)' $(TEST_FLAGS) $(RACE_LARGE)
+	@CGO_ENABLED=1 GOGC=400 $(GOTEST) $(SHORT_FLAGS) -race -skip '$(RACE_SKIP)' $(TEST_FLAGS) $(RACE_PKGS)
+	@CGO_ENABLED=1 GOGC=400 $(GOTEST) $(SHORT_FLAGS) -race -run '$(RACE_TESTS)' $(TEST_FLAGS) $(RACE_LARGE)
 	CGO_ENABLED=1 $(GO) build -race -buildvcs=false -o bin/race/ ./cmd/kvd-csi
 	@ln -sf ../kvd ../kvctl bin/race/
 	@KVD_BIN=$(CURDIR)/bin/race/kvd $(GOTEST) -tags $(TAGS),e2e -count=1 -short $(TEST_FLAGS) ./cmd/kvd-csi
@@ -342,9 +342,10 @@ python-env-%: build
 demo-train: python-env-demo ## train a PyTorch model through a cache namespace, with failures
 	$(VENV)/python -u python/tools/demo.py
 
+# Many of these tests wait for an upload or a timeout, so there are more workers than two cores suggest.
 python-smoke: python-env-core ## lint all Python code, and test the package except what needs PyTorch
 	$(VENV)/ruff check && $(VENV)/ruff format --check
-	cd python && $(VENV)/pytest --numprocesses 2 --dist worksteal --ignore tests/ml $(PYTEST_FLAGS)
+	cd python && $(VENV)/pytest --numprocesses 3 --dist worksteal --ignore tests/ml $(PYTEST_FLAGS)
 
 training-smoke: python-env-test ## check the package's types, and run boto3 against kvd-s3 and a quick selection of test-python (needs root)
 	cd python && $(VENV)/mypy
