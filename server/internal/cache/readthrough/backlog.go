@@ -22,8 +22,9 @@ import (
 
 const (
 	// A chunk is written once no other has joined the backlog for putPause, or once it has waited for maxWriteDelay.
-	// A crash loses the values whose chunks are still in the backlog.
-	putPause      = 50 * time.Millisecond
+	// A crash loses the values whose chunks are still in the backlog. The pause is well above the time of a slow
+	// commit, or one such commit would start the writes, which would then slow the next commits too.
+	putPause      = 500 * time.Millisecond
 	maxWriteDelay = 2 * time.Second
 	// maxBacklogBytes is what a slow drive writes well within the time that a node has to stop.
 	maxBacklogBytes = 1 << 30

@@ -98,6 +98,7 @@ func TestPutDoesNotWaitForADriveWhileMemoryIsFree(t *testing.T) {
 }
 
 func TestBacklogWaitsForAPauseButNotForever(t *testing.T) {
+	const slowCommit = 200 * time.Millisecond // which a writer waits for between its puts
 	testutil.Bubble(t, func(t *testing.T) {
 		o := newSlowOwner(t)
 		first := layout.EvictableChunk{Key: "key", Size: 4096, Receipt: layout.Receipt{Owner: 1}}
@@ -106,7 +107,7 @@ func TestBacklogWaitsForAPauseButNotForever(t *testing.T) {
 			require.LessOrEqual(t, time.Since(start), maxWriteDelay+putPause)
 			_, err := o.PutChunk(t.Context(), o.ns, c, make([]byte, c.Size))
 			require.NoError(t, err)
-			time.Sleep(putPause / 4)
+			time.Sleep(slowCommit)
 		}
 		require.GreaterOrEqual(t, time.Since(start), maxWriteDelay)
 		require.NoError(t, o.Flush(t.Context()))
