@@ -27,7 +27,7 @@ import torch
 import valkey
 
 import kvd
-from bench_put import HOST, NODES, settle
+from bench_put import DEFERRED_WRITE_SECONDS, HOST, NODES, settle
 from cluster import cpu_seconds, dev_cluster, eventually, free_port, running
 from harness import alternate, describe_run, result, write_report
 
@@ -234,6 +234,7 @@ def measure_cost(job: Job, count: int) -> Cost:
     miss = job.run(misses)
     system.await_stored(last_keys)
     seconds = time.perf_counter() - start
+    time.sleep(DEFERRED_WRITE_SECONDS)
     settle(system.pids)
     cpu = total_cpu_seconds() - cpu_before
 

@@ -42,6 +42,8 @@ BATCHES = {  # name: the number of values, and their size
 MAX_BATCHES = 64  # in a round
 # Values of up to this size are also read one at a time.
 MAX_SINGLE_SIZE = 4 << 10
+# kvd begins to write values to its drives within this time after the last put. That counts as well.
+DEFERRED_WRITE_SECONDS = 0.7
 FLOOR = "a plain socket"
 # The libraries in this process have threads, which a fork would lose.
 SPAWN = multiprocessing.get_context("spawn")
@@ -195,12 +197,14 @@ def measure_cost(system, values, size):
     size = count * batch_size
     batches = [{uuid.uuid4().hex: value for value in values} for _ in range(count)]
     prepare_memory(size)
+    os.sync()  # or the disk would still be busy with the previous system's round
     settle(system.pids)
     cpu_before, sent_before = counters()
     start = time.perf_counter()
     for batch in batches:
         system.put_many(batch)
     seconds = time.perf_counter() - start
+    time.sleep(DEFERRED_WRITE_SECONDS)
     settle(system.pids)
     cpu, sent = counters()
 
