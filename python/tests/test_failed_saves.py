@@ -555,7 +555,8 @@ with {workers} as workers:
 @pytest.mark.parametrize(
     ("statement", "status"), [("client.put(key, b'whole')", 0), ("client.flush(); os._exit(0)", 1)]
 )
-def test_main_process_imports_kvd_after_a_loss(key, statement, status):
+@pytest.mark.parametrize("task", ["save", "in_worker, save"])
+def test_main_process_imports_kvd_after_a_loss(key, task, statement, status):
     script = f"""
 import concurrent.futures, multiprocessing, os
 key = {key!r}
@@ -564,8 +565,10 @@ def save():
     file = kvd.Client().open(key, "wb")
     try: [][0]
     except IndexError: file.close()
-with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as workers:
-    workers.submit(save).result()
+def in_worker(*task):
+    with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as workers:
+        workers.submit(*task).result()
+in_worker({task})
 import kvd
 client = kvd.Client()
 {statement}
@@ -661,6 +664,28 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
     pool.apply(use_kvd)
     assert sys._kvd_requests
     assert set(sys.modules) == before, set(sys.modules) - before
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+
+
+def test_worker_imports_nothing_to_pass_a_request_on():
+    script = """
+import concurrent.futures, multiprocessing, sys
+context = multiprocessing.get_context("fork")
+def use_kvd():
+    import kvd
+def in_pool(task):
+    with context.Pool(1) as pool:
+        pool.apply(task)
+def modules():
+    return set(sys.modules)
+with concurrent.futures.ProcessPoolExecutor(1, context) as worker:
+    worker.submit(in_pool, int).result()
+    before = worker.submit(modules).result()
+    worker.submit(in_pool, use_kvd).result()
+    assert sys._kvd_requests
+    assert worker.submit(modules).result() == before
 """
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert result.returncode == 0, result.stderr

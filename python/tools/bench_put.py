@@ -42,7 +42,7 @@ BATCHES = {  # name: the number of values, and their size
 MAX_BATCHES = 64  # in a round
 # Values of up to this size are also read one at a time.
 MAX_SINGLE_SIZE = 4 << 10
-# kvd begins to write values to its drives within this time after the last put. That counts as well.
+# The CPU time includes the writes to the drives, which begin after putPause in backlog.go.
 DEFERRED_WRITE_SECONDS = 0.7
 FLOOR = "a plain socket"
 # The libraries in this process have threads, which a fork would lose.

@@ -121,7 +121,6 @@ class _Save:
 
 
 _ledger = Ledger("losses")
-_earlier_ledger = _ledger.of_earlier_workers()
 _next_number = itertools.count().__next__
 _open: dict[_Save, str] = {}  # with the message for the case that nothing ever ends the file
 _lost: dict[_Save, str] = {}
@@ -323,7 +322,7 @@ def _settle(names: set[str], number: int) -> None:
         if save.name in names:
             save.settle()
     with contextlib.suppress(OSError):  # the write has succeeded, even if descriptors have run out
-        for ledger in filter(None, (_ledger, _earlier_ledger)):
+        for ledger in _ledger, *_ledger.of_workers():
             for entry, fields in ledger.read().items():
                 if fields["name"] in names:
                     ledger.settle(entry)
@@ -339,11 +338,11 @@ def _take_stock(*, has_ended: bool = False) -> list[_Save]:
         for entry, fields in entries.items():
             if has_ended or not fields["is_open"]:
                 _Save.adopt(entry, fields)
-    if _earlier_ledger and _ledger.is_owner:
-        for entry, fields in _earlier_ledger.read().items():
-            if not fields["is_open"]:  # the others are left to _take_over
-                _lost[_Save(fields["name"])] = fields["message"]
-                _earlier_ledger.settle(entry)
+        for ledger in _ledger.of_workers():
+            for entry, fields in ledger.read().items():
+                if not fields["is_open"]:  # the others are left to _take_over
+                    _lost[_Save(fields["name"])] = fields["message"]
+                    ledger.settle(entry)
     return list(_lost)
 
 

@@ -74,7 +74,7 @@ class Ledger:
         """In a worker that can reach no owner, continue in a file that its siblings share.
 
         If that file exists when the nearest ancestor that is no worker exits, that ancestor calls
-        `take_over` with the path. Only the worker's siblings and its parent can settle its entries.
+        `take_over` with the path. Only the worker's siblings and ancestors can settle its entries.
         """
         if self._shared_path() or not processes.is_worker() or self.is_reachable:
             return
@@ -82,14 +82,13 @@ class Ledger:
         if relay.call_at_exit_above(take_over, path):
             _inherited()[f"{self._name}-path"] = path
 
-    def of_earlier_workers(self) -> Ledger | None:
-        """Return the ledger of the workers that are older than this one, if there may be any."""
-        path = self._path_under(os.getpid())
-        if not multiprocessing.active_children() and not os.path.exists(path):
-            return None
-        ledger = copy.copy(self)
-        ledger._path = path
-        return ledger
+    def of_workers(self) -> list[Ledger]:
+        """Return the ledgers that workers have fallen back on, since this process lacked kvd."""
+        ledgers = []
+        for path in relay.received_paths():
+            ledgers.append(copy.copy(self))
+            ledgers[-1]._path = path
+        return ledgers
 
     def post(self, fields: dict[str, Any], entry: Entry | None = None) -> Entry | None:
         """Write an entry, in place of `entry` if given. Return None if the owner cannot get it."""

@@ -9,6 +9,7 @@ the pool forks meanwhile. The request therefore carries this module's code, whic
 every parent of a worker has loaded, and the step stays pickled until the exit.
 """
 
+import io
 import marshal
 import os
 import pickle
@@ -45,6 +46,11 @@ def call_at_exit_above(step: "Callable[[str], None]", path: str) -> bool:
         return False
     unsent[path] = pickle.dumps(_Call(step, path))
     return True
+
+
+def received_paths() -> list[str]:
+    """Return the paths of the requests that have reached this process."""
+    return [path for pid, path in _received().copy() if pid == os.getpid()]
 
 
 def current_child() -> "Any":
@@ -89,21 +95,26 @@ def _unsent_requests() -> "dict[str, bytes] | None":
 
 def _request(path: str, step: bytes) -> bytes:
     """Return the opcodes that call `_receive`, and that can precede any pickle."""
-    import pickletools
-
     code = _Call(marshal.loads, marshal.dumps(_CODE))
     call = _Call(exec, code, {"__name__": _IN_PARENT, "arguments": (path, step)})
-    # The result numbers its objects from zero, so these opcodes must not memoize any.
-    opcodes = pickletools.optimize(pickle.dumps(call, protocol=3))
-    return opcodes.removesuffix(pickle.STOP) + pickle.POP
+    opcodes = io.BytesIO()
+    pickler = pickle.Pickler(opcodes, protocol=3)
+    pickler.fast = True  # memoize nothing, because the result numbers its objects from zero
+    pickler.dump(call)
+    return opcodes.getvalue().removesuffix(pickle.STOP) + pickle.POP
+
+
+def _received() -> set[tuple[int, str]]:
+    # Each request runs in a namespace of its own, so they share this set through module sys.
+    received: set[tuple[int, str]] = vars(sys).setdefault("_kvd_requests", set())
+    return received
 
 
 def _receive(path: str, step: bytes) -> None:
     # Siblings send the same request, and a pool may start a new worker for every task.
-    received = vars(sys).setdefault("_kvd_requests", set())
-    if (os.getpid(), path) in received:
+    if (os.getpid(), path) in _received():
         return
-    received.add((os.getpid(), path))
+    _received().add((os.getpid(), path))
 
     unsent = _unsent_requests()
     if unsent is None:
