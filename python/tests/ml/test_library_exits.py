@@ -68,6 +68,21 @@ def start_saver():
     assert fs.cat(path) == OLD
 
 
+@pytest.mark.parametrize("imports", ["joblib", "joblib, kvd"])
+def test_open_file_of_a_worker_that_joblib_kills(fs, path, imports):
+    script = f"""
+import builtins, contextlib, fsspec, {imports}
+def save():
+    builtins.kept = fsspec.filesystem("kvd").open({path!r}, "wb")
+joblib.Parallel(2)([joblib.delayed(save)()])
+with contextlib.suppress(ValueError):
+    joblib.Parallel(2)([joblib.delayed(int)("a task's error makes joblib kill its workers")])
+"""
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert result.returncode == 1 and "never closed" in result.stderr, result.stderr
+    assert fs.cat(path) == OLD
+
+
 def test_loss_in_a_batch_that_nobody_reads(fs, path):
     script = f"""
 import multiprocessing, fsspec

@@ -86,7 +86,7 @@ class _Save:
         _open[self] = self.describe_loss(*_UNCLOSED)
         if not _posted and not _spare_entries:  # which are places in the current ledger
             _ledger.fall_back(_take_over)
-        if processes.is_daemon():  # so it may get no chance to report an open file
+        if processes.is_worker():  # whose pool may kill it before it can report an open file
             self._post(_open[self])
         if not sys.is_finalizing():
             on_normal_exit(_raise_at_exit)
