@@ -17,7 +17,7 @@ import (
 //
 // A replica wakes on a proposal, a read, any other message or a broken connection, or when a node
 // it depends on times out or restarts. An awake leader sends unmarked heartbeats, which wake its
-// followers.
+// followers. A follower that a request has woken wakes its leader in turn.
 //
 // Safety does not depend on this: to Raft, a quiesced replica just has a slow clock.
 
@@ -37,14 +37,31 @@ type quiesceMark struct{ from, index uint64 }
 
 // noteActivityLocked resets the idle timer and wakes the group if its pending messages or requests
 // require it.
-func (g *Group) noteActivityLocked(in *work) {
+func (g *Group) noteActivityLocked(p *pass, in *work) {
 	q := &g.mu.quiesce
 	if g.isActivityLocked(in) {
 		q.busyAt, q.offer = g.mu.core.ticks, 0
 	}
 	if g.quiesced.Load() != 0 && (in.wake || g.shouldWakeLocked(in)) {
 		g.wakeLocked()
+		if g.mu.core.leadTerm == 0 && in.hasRequests() {
+			g.wakeLeaderLocked(p)
+		}
 	}
+}
+
+// wakeLeaderLocked repeats the follower's last heartbeat response without its mark. A quiesced
+// leader would otherwise stay silent, and the followers that a client has asked for it would elect
+// another. The response confirms no read, and Raft tolerates duplicates.
+func (g *Group) wakeLeaderLocked(p *pass) {
+	c := &g.mu.core
+	m := &raftpb.Message{
+		Type: raftpb.MsgHeartbeatResp.Enum(),
+		From: new(uint64(g.h.cfg.NodeID)),
+		To:   new(c.lead),
+		Term: new(c.term),
+	}
+	p.out.add(NodeID(c.lead), GroupMessage{Group: g.id, Message: m})
 }
 
 // isActivityLocked reports whether the group's pending work should reset the leader's idle timer.

@@ -141,6 +141,30 @@ func TestQuiescedGroupsDoNoWork(t *testing.T) {
 	}
 }
 
+// A client that cannot reach a leader asks the followers, which must not cost that leader its term.
+func TestRequestsToQuiescedFollowersKeepTheLeader(t *testing.T) {
+	m := startIdle(t, 3, nil)
+	terms := map[GroupID]uint64{}
+	for _, g := range m.groups {
+		terms[g] = m.term(g)
+		for id, n := range m.nodes {
+			switch {
+			case id == idleLeader(m, g):
+			case g%2 == 0:
+				n.propose(g, "misdirected")
+			default:
+				n.read(g)
+			}
+		}
+	}
+	m.rounds(4 * m.nodes[1].host.cfg.ElectionTicks)
+	for _, g := range m.groups {
+		require.Equal(t, terms[g], m.term(g), "group %d", g)
+		require.Equal(t, idleLeader(m, g), m.leads(g), "group %d", g)
+	}
+	m.requireQuiesced()
+}
+
 // A failed host stops sending heartbeats, so its groups elect new leaders.
 func TestFailedHostStopsHeartbeats(t *testing.T) {
 	m := startIdle(t, 3, nil)

@@ -24,7 +24,7 @@ func (g *Group) process(p *pass) {
 		return
 	}
 	err := g.guard(func() error {
-		g.noteActivityLocked(&in)
+		g.noteActivityLocked(p, &in)
 		if err := g.stepAllLocked(p, in); err != nil {
 			return err
 		}
