@@ -65,8 +65,13 @@ func (n *Node) takeDetour() bool {
 	if !n.c.pool.PingThrough(ctx, r, detour) {
 		return false
 	}
-	if !n.answersWithin(n.ctx, probeTimeout) { // the node may only have paused
-		r.Reconnect(detour)
+	if n.answersWithin(n.ctx, probeTimeout) { // the node had only paused
+		return true
 	}
+	// Once its session has ended, any member list moves a node from its alias to its advertised address.
+	if advertised, err := n.c.pool.Get(detour.Address); err == nil && advertised != r {
+		advertised.Reconnect(detour)
+	}
+	r.Reconnect(detour)
 	return true
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	kvdv1 "github.com/kvd-io/kvd/api/kvd/v1"
 	"github.com/kvd-io/kvd/internal/sdk/core"
@@ -79,11 +80,13 @@ func (c filteredConn) Write(p []byte) (int, error) {
 
 func TestRunningClientTakesDetour(t *testing.T) {
 	const batchKeys = 32 // enough for every shard
-	for name, test := range map[string]struct{ rejects, alias, writes bool }{
+	for name, test := range map[string]struct{ rejects, alias, writes, concurrent bool }{
 		"dropped reads":             {},
 		"dropped writes":            {writes: true},
 		"rejected":                  {rejects: true, writes: true},
 		"its only endpoint's alias": {alias: true, writes: true},
+		// One of many callers fetches the member list between two sessions, which replaces the alias.
+		"an alias and many callers": {alias: true, writes: true, concurrent: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			servertest.WithWritable(t, 3, 0, func(t *testing.T, w *servertest.WritableFixture) {
@@ -99,12 +102,19 @@ func TestRunningClientTakesDetour(t *testing.T) {
 					keys = append(keys, fmt.Append(nil, "key", i))
 				}
 				batch := func(writes bool) {
+					var puts errgroup.Group
+					if !test.concurrent {
+						puts.SetLimit(1)
+					}
 					for _, key := range keys {
 						if writes {
-							_, err := sdk.Put(w.Ctx, key, key)
-							require.NoError(t, err)
+							puts.Go(func() error {
+								_, err := sdk.Put(w.Ctx, key, key)
+								return err
+							})
 						}
 					}
+					require.NoError(t, puts.Wait())
 					for i, r := range sdk.GetMany(w.Ctx, core.Items(keys...), nil) {
 						require.NoError(t, r.Err)
 						require.Equal(t, keys[i], r.Value.Data)
