@@ -1,6 +1,8 @@
 package raft
 
 import (
+	"slices"
+
 	etcdraft "go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.etcd.io/raft/v3/tracker"
@@ -17,7 +19,7 @@ import (
 //
 // A replica wakes on a proposal, a read, any other message or a broken connection, or when a node
 // it depends on times out or restarts. An awake leader sends unmarked heartbeats, which wake its
-// followers. A follower that a request has woken wakes its leader in turn.
+// followers. A follower that wakes for any other reason wakes its leader in turn.
 //
 // Safety does not depend on this: to Raft, a quiesced replica just has a slow clock.
 
@@ -44,15 +46,15 @@ func (g *Group) noteActivityLocked(p *pass, in *work) {
 	}
 	if g.quiesced.Load() != 0 && (in.wake || g.shouldWakeLocked(in)) {
 		g.wakeLocked()
-		if g.mu.core.leadTerm == 0 && in.hasRequests() {
+		if c := &g.mu.core; c.leadTerm == 0 && !in.hasMessageFrom(c.lead) {
 			g.wakeLeaderLocked(p)
 		}
 	}
 }
 
 // wakeLeaderLocked repeats the follower's last heartbeat response without its mark. A quiesced
-// leader would otherwise stay silent, and the followers that a client has asked for it would elect
-// another. The response confirms no read, and Raft tolerates duplicates.
+// leader would otherwise stay silent, and a majority of awake followers would elect another. The
+// response confirms no read, and Raft tolerates duplicates.
 func (g *Group) wakeLeaderLocked(p *pass) {
 	c := &g.mu.core
 	m := &raftpb.Message{
@@ -78,6 +80,10 @@ func (g *Group) isActivityLocked(in *work) bool {
 // hasRequests reports whether w holds requests from callers or the transport.
 func (w *work) hasRequests() bool {
 	return len(w.ops)+len(w.unreachable)+len(w.transfers)+len(w.reads)+len(w.proposals) > 0
+}
+
+func (w *work) hasMessageFrom(node uint64) bool {
+	return slices.ContainsFunc(w.messages, func(gm GroupMessage) bool { return gm.Message.GetFrom() == node })
 }
 
 func (g *Group) shouldWakeLocked(in *work) bool {
@@ -157,9 +163,16 @@ func (g *Group) idleLocked() bool {
 	return idle
 }
 
-// agreedLocked records a follower's agreement to quiesce at the given log index.
+// agreedLocked records a follower's agreement to quiesce at the given log index. Zero means that the
+// follower is awake, even if it has agreed earlier in this round.
 func (g *Group) agreedLocked(from NodeID, index uint64) {
 	q := &g.mu.quiesce
+	if index == 0 {
+		q.offer = 0
+		if g.quiesced.Load() != 0 {
+			g.wakeLocked()
+		}
+	}
 	if q.offer == 0 || index != q.offer {
 		return
 	}

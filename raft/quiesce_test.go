@@ -141,8 +141,8 @@ func TestQuiescedGroupsDoNoWork(t *testing.T) {
 	}
 }
 
-// A client that cannot reach a leader asks the followers, which must not cost that leader its term.
-func TestRequestsToQuiescedFollowersKeepTheLeader(t *testing.T) {
+// Followers that wake without their leader, as when a client cannot reach it, must not replace it.
+func TestWokenFollowersKeepTheLeader(t *testing.T) {
 	m := startIdle(t, 3, nil)
 	terms := map[GroupID]uint64{}
 	for _, g := range m.groups {
@@ -150,10 +150,16 @@ func TestRequestsToQuiescedFollowersKeepTheLeader(t *testing.T) {
 		for id, n := range m.nodes {
 			switch {
 			case id == idleLeader(m, g):
-			case g%2 == 0:
+			case g%4 == 0:
 				n.propose(g, "misdirected")
-			default:
+			case g%4 == 1:
 				n.read(g)
+			default:
+				const removed = 9
+				preVote := &raftpb.Message{
+					Type: raftpb.MsgPreVote.Enum(), From: new(uint64(removed)), To: new(uint64(id)), Term: new(terms[g] + 1),
+				}
+				n.host.Step([]GroupMessage{{Group: g, Message: preVote}})
 			}
 		}
 	}
@@ -163,6 +169,30 @@ func TestRequestsToQuiescedFollowersKeepTheLeader(t *testing.T) {
 		require.Equal(t, idleLeader(m, g), m.leads(g), "group %d", g)
 	}
 	m.requireQuiesced()
+}
+
+// A leader can receive its followers' agreements in one batch with the news that they have woken.
+func TestWokenFollowersWithdrawAgreement(t *testing.T) {
+	m := startIdle(t, 3, nil)
+	const g = 0
+	leader := m.nodes[idleLeader(m, g)]
+	group := leader.group(g)
+	leader.propose(g, "wake")
+	m.settle()
+	for group.mu.quiesce.offer == 0 {
+		m.settle()
+		m.tick(leader.id)
+	}
+	var batch []GroupMessage
+	for _, mark := range []uint64{group.mu.quiesce.offer, 0} {
+		for _, from := range []uint64{2, 3} {
+			batch = append(batch, GroupMessage{Group: g, Quiesce: mark, Message: &raftpb.Message{
+				Type: raftpb.MsgHeartbeatResp.Enum(), From: new(from), To: new(uint64(leader.id)), Term: new(m.term(g)),
+			}})
+		}
+	}
+	leader.host.Step(batch)
+	require.False(t, group.Status().Quiesced)
 }
 
 // A failed host stops sending heartbeats, so its groups elect new leaders.

@@ -133,8 +133,7 @@ func (g *Group) stepMessageLocked(p *pass, gm GroupMessage) error {
 	g.mu.core.heartbeatFrom = 0
 	g.mu.quiesce.received = quiesceMark{}
 	switch {
-	case gm.Quiesce == 0:
-	case m.GetType() == raftpb.MsgHeartbeat:
+	case m.GetType() == raftpb.MsgHeartbeat && gm.Quiesce != 0:
 		g.mu.quiesce.received = quiesceMark{m.GetFrom(), gm.Quiesce}
 	case m.GetType() == raftpb.MsgHeartbeatResp && m.GetTerm() == g.mu.core.leadTerm:
 		g.agreedLocked(NodeID(m.GetFrom()), gm.Quiesce)
