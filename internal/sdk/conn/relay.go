@@ -80,7 +80,10 @@ func (r *Remote) Reconnect(d Detour) {
 	r.reach.failedAt.Store(nil)
 	r.reach.direct.Store(false)
 	r.Disconnect()
-	r.cc.(*grpc.ClientConn).ResetConnectBackoff()
+	// Only a failed connection has a backoff, and gRPC's reset races with the first use of an idle one.
+	if cc := r.cc.(*grpc.ClientConn); cc.GetState() == connectivity.TransientFailure {
+		cc.ResetConnectBackoff()
+	}
 }
 
 // Relayed reports whether the latest connection to r is a tunnel through another node.
