@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/kvd-io/kvd/server"
+	"github.com/kvd-io/kvd/server/internal/cluster/meta"
 	"github.com/kvd-io/kvd/server/internal/kvstore/replica"
 )
 
@@ -36,7 +37,7 @@ func (n *Node) Replicas() []*replica.Replica { return n.Store.Replicas.All() }
 func (n *Node) LogEntries() int {
 	entries := n.Cluster.Meta.Group.Status().Applied
 	for _, r := range n.Store.Replicas.All() {
-		entries += r.AppliedIndex()
+		entries += r.AppliedIndex() - meta.InitialIndex(n.Cluster.Members.Spec(), uint64(r.Raft.ID()))
 	}
 	return int(entries)
 }
