@@ -52,7 +52,8 @@ var totals = []string{
 }
 
 // sessionMethods open and maintain the session on each connection from a client to a node.
-var sessionMethods = []string{"OpenSession", "Routes", "ReportReads"}
+// Tunnel is among them, because each client asks for a detour to each of its nodes that falls silent.
+var sessionMethods = []string{"OpenSession", "Routes", "ReportReads", "Tunnel"}
 
 // An rpcCounter counts the RPCs that a host's nodes serve. Every message between two processes
 // belongs to such an RPC.
