@@ -178,7 +178,10 @@ func (n *node) start() {
 // await blocks a goroutine of the process until the simulator chooses the event with the given label.
 func (b *boot) await(ctx context.Context, label string) error {
 	chosen := make(chan struct{})
-	b.n.s.outbox.post(&packet{from: b.n.id, to: b.n.id, label: label, local: true, arrive: func() { close(chosen) }})
+	// How far a goroutine gets while its process crashes depends on the scheduler, and must leave no event.
+	if !b.dead.Load() {
+		b.n.s.outbox.post(&packet{from: b.n.id, to: b.n.id, label: label, local: true, arrive: func() { close(chosen) }})
+	}
 	select {
 	case <-chosen:
 		return nil
