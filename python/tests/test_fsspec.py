@@ -235,6 +235,29 @@ file.write(b"value")
         subprocess.run([sys.executable, "-c", script], check=True)
         assert fs.cat(fs_path) == b"value"
 
+    @pytest.mark.parametrize("method", ["read", "readinto", "readline"])
+    def test_threads_seek_and_read_in_one_file(self, fs, fs_path, method):
+        lines = [b"%099999d\n" % number for number in range(40)]
+        size = len(lines[0])
+        fs.pipe(fs_path, b"".join(lines))
+
+        def read(number):
+            buffer = bytearray(size)
+            file.seek(number * size)
+            result = getattr(file, method)(buffer if method == "readinto" else size)
+            return buffer if method == "readinto" else result
+
+        # DuckDB counts on the interpreter not to switch threads between a seek and its read.
+        interval = sys.getswitchinterval()
+        sys.setswitchinterval(60)
+        try:
+            with fs.open(fs_path) as file, ThreadPoolExecutor(8) as threads:
+                numbers = [number * 7 % len(lines) for number in range(400)]
+                results = list(threads.map(read, numbers))
+        finally:
+            sys.setswitchinterval(interval)
+        assert [n for n, result in zip(numbers, results, strict=True) if result != lines[n]] == []
+
     def test_file_in_a_reference_cycle(self, fs, fs_path, client, key):
         client.put(f"{key}.old", b"old")
         cycle = [client.open(f"{key}.old"), fs.open(fs_path, "wb")]

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import functools
 import io
+import threading
 import weakref
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +33,9 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
     """Reads one version of a value. It takes ownership of `reader`.
 
     The reader already buffers and reads ahead, so there is normally no fsspec cache on top of it.
+
+    DuckDB's threads seek and read in one file without a lock. So, as in other fsspec files, a read
+    takes its position before it lets another thread run.
     """
 
     loc: int
@@ -40,8 +44,9 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
         self, fs: AbstractFileSystem, reader: Reader, details: dict[str, Any], **options: Any
     ) -> None:
         self._reader = reader
+        self._lock = threading.Lock()  # keeps a seek of the reader together with its read
         # A method would put the file in a cycle with its cache, and keep it open until collected.
-        self._fetch_range = functools.partial(_read_range, reader)
+        self._fetch_range = functools.partial(_read_range, reader, self._lock)
         self.details = details
         self.name = details["name"]
         super().__init__(fs, details["name"], "rb", **options)
@@ -51,14 +56,18 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
     def readinto(self, buffer: Buffer) -> int:
         if type(self.cache) is not BaseCache:
             return int(super().readinto(buffer))
-        self._reader.seek(self.loc)
-        size = self._reader.readinto(buffer)
+        start = self.loc
+        with self._lock:
+            self._reader.seek(start)
+            size = self._reader.readinto(buffer)
         self.loc += size
         return size
 
     def readline(self, size: int | None = -1) -> bytes:
-        self._reader.seek(self.loc)
-        line = self._reader.readline(size)
+        start = self.loc
+        with self._lock:
+            self._reader.seek(start)
+            line = self._reader.readline(size)
         self.loc += len(line)
         return line
 
@@ -68,9 +77,10 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
             self._reader.close()
 
 
-def _read_range(reader: Reader, start: int, end: int) -> bytes:
-    reader.seek(start)
-    return reader.read(max(0, end - start))
+def _read_range(reader: Reader, lock: threading.Lock, start: int, end: int) -> bytes:
+    with lock:
+        reader.seek(start)
+        return reader.read(max(0, end - start))
 
 
 class WriteFile(Writer):
