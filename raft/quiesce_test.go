@@ -173,26 +173,29 @@ func TestWokenFollowersKeepTheLeader(t *testing.T) {
 
 // A leader can receive its followers' agreements in one batch with the news that they have woken.
 func TestWokenFollowersWithdrawAgreement(t *testing.T) {
-	m := startIdle(t, 3, nil)
-	const g = 0
-	leader := m.nodes[idleLeader(m, g)]
-	group := leader.group(g)
-	leader.propose(g, "wake")
-	m.settle()
-	for group.mu.quiesce.offer == 0 {
+	// A follower's first response agrees, and its second one withdraws.
+	for _, senders := range [][]uint64{{2, 3, 2, 3}, {2, 2, 3}} {
+		m := startIdle(t, 3, nil)
+		const g = 0
+		leader := m.nodes[idleLeader(m, g)]
+		group := leader.group(g)
+		leader.propose(g, "wake")
 		m.settle()
-		m.tick(leader.id)
-	}
-	var batch []GroupMessage
-	for _, mark := range []uint64{group.mu.quiesce.offer, 0} {
-		for _, from := range []uint64{2, 3} {
-			batch = append(batch, GroupMessage{Group: g, Quiesce: mark, Message: &raftpb.Message{
+		for group.mu.quiesce.offer == 0 {
+			m.settle()
+			m.tick(leader.id)
+		}
+		marks := map[uint64]uint64{2: group.mu.quiesce.offer, 3: group.mu.quiesce.offer}
+		var batch []GroupMessage
+		for _, from := range senders {
+			batch = append(batch, GroupMessage{Group: g, Quiesce: marks[from], Message: &raftpb.Message{
 				Type: raftpb.MsgHeartbeatResp.Enum(), From: new(from), To: new(uint64(leader.id)), Term: new(m.term(g)),
 			}})
+			marks[from] = 0
 		}
+		leader.host.Step(batch)
+		require.False(t, group.Status().Quiesced, "responses from %v", senders)
 	}
-	leader.host.Step(batch)
-	require.False(t, group.Status().Quiesced)
 }
 
 // A failed host stops sending heartbeats, so its groups elect new leaders.
