@@ -52,8 +52,7 @@ var totals = []string{
 }
 
 // sessionMethods open and maintain the session on each connection from a client to a node.
-// Tunnel is among them, because each client asks for a detour to each of its nodes that falls silent.
-var sessionMethods = []string{"OpenSession", "Routes", "ReportReads", "Tunnel"}
+var sessionMethods = []string{"OpenSession", "Routes", "ReportReads"}
 
 // An rpcCounter counts the RPCs that a host's nodes serve. Every message between two processes
 // belongs to such an RPC.

@@ -45,6 +45,8 @@ type phase struct {
 	name   string
 	length time.Duration
 	run    func(*largeJob, context.Context) error
+
+	stopsHosts bool
 }
 
 var phases = []phase{
@@ -53,7 +55,7 @@ var phases = []phase{
 	{name: "append", length: 4 * time.Second, run: (*largeJob).appendToLogs},
 	{name: "save", length: 5 * time.Second, run: (*largeJob).save},
 	{name: "full drives", length: 12 * time.Second, run: (*largeJob).saveToFullDrives},
-	{name: "replace", length: 10 * time.Second, run: (*largeJob).replaceHosts},
+	{name: "replace", length: 10 * time.Second, run: (*largeJob).replaceHosts, stopsHosts: true},
 	{name: "resume", length: 5 * time.Second, run: (*largeJob).resume},
 }
 
@@ -77,7 +79,7 @@ func TestLargeJobs(t *testing.T) {
 	for _, p := range phases {
 		for _, name := range slices.Sorted(maps.Keys(large.phases[p.name])) {
 			before, count := small.phases[p.name][name], large.phases[p.name][name]
-			if limit := limitOf(name, before, large.hosts); count > limit {
+			if limit := limitOf(p, name, before, large.hosts); count > limit {
 				t.Errorf("%s: %s: %d with %d hosts, but %d with %d, which is more than %d",
 					p.name, name, before, small.hosts, count, large.hosts, limit)
 			}
@@ -85,21 +87,25 @@ func TestLargeJobs(t *testing.T) {
 	}
 }
 
-// limitOf returns how high a count may be in a job on the given hosts, if it was before in a job a
-// quarter as large.
-func limitOf(name string, before, hosts int) int {
-	// Only these grow with the pairs of a client and a node.
-	switch name {
-	case readerConnections:
+// limitOf returns how high a count may be in a phase of a job on the given hosts, if it was before in
+// a job a quarter as large.
+func limitOf(p phase, name string, before, hosts int) int {
+	const messageBytes = 200
+	// Only these grow with the pairs of a client and a node. Each client asks for a tunnel to each of
+	// its nodes that falls silent.
+	switch {
+	case name == readerConnections:
 		return hosts * (hosts + largeJobServers)
-	case sessionMessages:
+	case name == sessionMessages, p.stopsHosts && name == "Tunnel: messages":
 		return 8 * hosts * hosts
+	case p.stopsHosts && name == "Tunnel: bytes":
+		return 8 * hosts * hosts * messageBytes
 	}
 	// Linear growth is fourfold, and quadratic growth sixteenfold. Counts depend on the order of
 	// goroutines, and one that is zero in a run may be a few requests per rank in the next.
 	noise := 4 * hosts * ranksPerHost
 	if strings.HasSuffix(name, "bytes") {
-		noise *= 200
+		noise *= messageBytes
 	}
 	return 6*before + noise
 }
