@@ -37,7 +37,8 @@ func (n *Node) Replicas() []*replica.Replica { return n.Store.Replicas.All() }
 func (n *Node) LogEntries() int {
 	entries := n.Cluster.Meta.Group.Status().Applied
 	for _, r := range n.Store.Replicas.All() {
-		entries += r.AppliedIndex() - meta.InitialIndex(n.Cluster.Members.Spec(), uint64(r.Raft.ID()))
+		initial := meta.InitialIndex(n.Cluster.Members.Spec(), uint64(r.Raft.ID()))
+		entries += max(r.AppliedIndex(), initial) - initial // a new replica waits for its snapshot at zero
 	}
 	return int(entries)
 }
