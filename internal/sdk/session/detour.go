@@ -69,7 +69,8 @@ func (n *Node) takeDetour() bool {
 		return true
 	}
 	// Once its session has ended, any member list moves a node from its alias to its advertised address.
-	if advertised, err := n.c.pool.Get(detour.Address); err == nil && !n.connectedAt(detour.Address) {
+	advertised, err := n.c.pool.Get(detour.Address)
+	if err == nil && advertised != r && !n.connectedAt(detour.Address) {
 		advertised.Reconnect(detour)
 	}
 	r.Reconnect(detour)
