@@ -44,7 +44,7 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
         self, fs: AbstractFileSystem, reader: Reader, details: dict[str, Any], **options: Any
     ) -> None:
         self._reader = reader
-        self._lock = threading.Lock()  # keeps a seek of the reader together with its read
+        self._lock = threading.RLock()  # keeps a seek of the reader together with its read
         # A method would put the file in a cycle with its cache, and keep it open until collected.
         self._fetch_range = functools.partial(_read_range, reader, self._lock)
         self.details = details
@@ -77,7 +77,7 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
             self._reader.close()
 
 
-def _read_range(reader: Reader, lock: threading.Lock, start: int, end: int) -> bytes:
+def _read_range(reader: Reader, lock: threading.RLock, start: int, end: int) -> bytes:
     with lock:
         reader.seek(start)
         return reader.read(max(0, end - start))
