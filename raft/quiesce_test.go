@@ -157,7 +157,10 @@ func TestWokenFollowersKeepTheLeader(t *testing.T) {
 			default:
 				const removed = 9
 				preVote := &raftpb.Message{
-					Type: raftpb.MsgPreVote.Enum(), From: new(uint64(removed)), To: new(uint64(id)), Term: new(terms[g] + 1),
+					Type: raftpb.MsgPreVote.Enum(),
+					From: new(uint64(removed)),
+					To:   new(uint64(id)),
+					Term: new(terms[g] + 1),
 				}
 				n.host.Step([]GroupMessage{{Group: g, Message: preVote}})
 			}
@@ -189,7 +192,10 @@ func TestWokenFollowersWithdrawAgreement(t *testing.T) {
 		var batch []GroupMessage
 		for _, from := range senders {
 			batch = append(batch, GroupMessage{Group: g, Quiesce: marks[from], Message: &raftpb.Message{
-				Type: raftpb.MsgHeartbeatResp.Enum(), From: new(from), To: new(uint64(leader.id)), Term: new(m.term(g)),
+				Type: raftpb.MsgHeartbeatResp.Enum(),
+				From: new(from),
+				To:   new(uint64(leader.id)),
+				Term: new(m.term(g)),
 			}})
 			marks[from] = 0
 		}
