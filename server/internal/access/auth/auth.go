@@ -225,7 +225,8 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 	if token == nil {
 		return nil, unknownTokenError{denial: errInvalidToken}
 	}
-	if !a.Tokens.Valid(token, a.now()) {
+	// Do not look the token up again, or one that has just lost an unrelated grant would seem revoked.
+	if token.Expired(a.now().UnixMilli()) {
 		return nil, errInvalidToken
 	}
 	return token, nil
