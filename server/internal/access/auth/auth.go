@@ -212,16 +212,17 @@ func (a *Authenticator) verifyToken(authorization string) (*meta.Token, error) {
 	if err != nil {
 		return nil, unauthenticated("malformed token: %v", err)
 	}
-	token := a.findToken(id, secret)
 	if id == meta.RootTokenID { // it is not replicated, and never expires
-		if token == nil {
-			return nil, errInvalidToken
+		if token := a.findToken(id, secret); token != nil {
+			return token, nil
 		}
-		return token, nil
+		return nil, errInvalidToken
 	}
+	// Trust comes first, or a node that catches up meanwhile would vouch for a token from its old set.
 	if err := a.checkTrust(); err != nil {
 		return nil, err
 	}
+	token := a.findToken(id, secret)
 	if token == nil {
 		return nil, unknownTokenError{denial: errInvalidToken}
 	}
