@@ -258,6 +258,24 @@ file.write(b"value")
             sys.setswitchinterval(interval)
         assert [n for n, result in zip(numbers, results, strict=True) if result != lines[n]] == []
 
+    @pytest.mark.parametrize("method", ["read", "readinto", "readline"])
+    def test_read_that_interrupts_another_fails(self, fs, fs_path, method, monkeypatch):
+        fs.pipe(fs_path, b"first\nsecond\n")
+        with fs.open(fs_path) as file:
+            seek = file._reader.seek
+
+            def seek_and_interrupt(position):  # as a signal's handler would
+                monkeypatch.undo()
+                seek(position)
+                with pytest.raises(RuntimeError, match="open the file again"):
+                    file.read(3)
+
+            monkeypatch.setattr(file._reader, "seek", seek_and_interrupt)
+            buffer = bytearray(6)
+            result = getattr(file, method)(buffer if method == "readinto" else 6)
+            assert (buffer if method == "readinto" else result) == b"first\n"
+            assert file.read() == b"second\n"
+
     def test_file_in_a_reference_cycle(self, fs, fs_path, client, key):
         client.put(f"{key}.old", b"old")
         cycle = [client.open(f"{key}.old"), fs.open(fs_path, "wb")]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import io
 import threading
 import weakref
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from fsspec import AbstractFileSystem
 from fsspec.caching import BaseCache
@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 
 COPY_BLOCK = 4 << 20
 
+_A = TypeVar("_A")
+_R = TypeVar("_R")
+
 
 class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
     """Reads one version of a value. It takes ownership of `reader`.
@@ -44,9 +47,9 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
         self, fs: AbstractFileSystem, reader: Reader, details: dict[str, Any], **options: Any
     ) -> None:
         self._reader = reader
-        self._lock = threading.RLock()  # keeps a seek of the reader together with its read
-        # A method would put the file in a cycle with its cache, and keep it open until collected.
-        self._fetch_range = functools.partial(_read_range, reader, self._lock)
+        self._shared = _SharedReader(reader)
+        # A method of the file would put it in a cycle with its cache, so that it stays open longer.
+        self._fetch_range = self._shared.read_range
         self.details = details
         self.name = details["name"]
         super().__init__(fs, details["name"], "rb", **options)
@@ -56,18 +59,12 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
     def readinto(self, buffer: Buffer) -> int:
         if type(self.cache) is not BaseCache:
             return int(super().readinto(buffer))
-        start = self.loc
-        with self._lock:
-            self._reader.seek(start)
-            size = self._reader.readinto(buffer)
+        size = self._shared.call_at(self.loc, self._reader.readinto, buffer)
         self.loc += size
         return size
 
     def readline(self, size: int | None = -1) -> bytes:
-        start = self.loc
-        with self._lock:
-            self._reader.seek(start)
-            line = self._reader.readline(size)
+        line = self._shared.call_at(self.loc, self._reader.readline, size)
         self.loc += len(line)
         return line
 
@@ -77,10 +74,30 @@ class ReadFile(AbstractBufferedFile):  # type: ignore[misc]
             self._reader.close()
 
 
-def _read_range(reader: Reader, lock: threading.RLock, start: int, end: int) -> bytes:
-    with lock:
-        reader.seek(start)
-        return reader.read(max(0, end - start))
+class _SharedReader:
+    """Keeps each seek of a reader together with the read that follows it."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._lock = threading.RLock()  # a signal handler must not wait for its own thread
+        self._reading = False
+
+    def call_at(self, position: int, read: Callable[[_A], _R], argument: _A) -> _R:
+        with self._lock:
+            if self._reading:
+                raise RuntimeError(
+                    "cannot read a file while this thread is reading it, as in a signal handler; "
+                    "open the file again"
+                )
+            try:
+                self._reading = True
+                self._reader.seek(position)
+                return read(argument)
+            finally:
+                self._reading = False
+
+    def read_range(self, start: int, end: int) -> bytes:
+        return self.call_at(start, self._reader.read, max(0, end - start))
 
 
 class WriteFile(Writer):
