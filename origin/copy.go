@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 
 	"golang.org/x/sync/errgroup"
 )
@@ -40,16 +39,13 @@ func (o *Origin) DivideCopy(size, partSize int64) (parts []*SizedPart) {
 // returns [ErrChanged] if source.Version is no longer current.
 func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part, error) {
 	copies := o.DivideCopy(source.Size, PartSize(source.Size))
-	var testing sync.WaitGroup
-	defer testing.Wait()
 	var refused bool
-	if _, isKnown := o.enforced.Load(sourceCondition{}); !isKnown && o.CopiesRanges() && len(copies) < MaxParts {
-		testing.Go(func() { refused = o.refusesFalseSource(ctx, u, source.Key, len(copies)+1) })
+	if _, isKnown := o.enforced.Load(sourceCondition{}); !isKnown && o.CopiesRanges() {
+		refused = o.refusesFalseSource(ctx, u, source.Key, *copies[0])
 	}
 	if err := o.copyAll(ctx, u, source, copies); err != nil {
 		return nil, err
 	}
-	testing.Wait()
 	o.enforced.LoadOrStore(sourceCondition{}, refused)
 	if err := o.checkSource(ctx, source); err != nil {
 		return nil, err
@@ -105,14 +101,11 @@ func (o *Origin) copyPart(ctx context.Context, u Upload, source Object, p *Sized
 // version than the request names.
 type sourceCondition struct{}
 
-// refusesFalseSource tries to fill a spare part from a version that the source does not have. If the store
-// accepts that, completing the upload discards the part.
-func (o *Origin) refusesFalseSource(ctx context.Context, u Upload, key string, spare int) bool {
-	copyPart := func(ctx context.Context) error {
-		_, err := o.driver.CopyPart(ctx, u, Part{Number: spare}, Range{Key: key, Version: falseVersion, Length: 1})
-		return err
-	}
-	return errors.Is(o.attemptWrite(ctx, u.Key, o.writeOperation(copyPart)), ErrChanged)
+// refusesFalseSource tries to fill p from a version that the source does not have. The caller must then copy p
+// itself. A spare part would not do, because Ceph refuses to complete an upload without all of its parts.
+func (o *Origin) refusesFalseSource(ctx context.Context, u Upload, key string, p SizedPart) bool {
+	err := o.copyPart(ctx, u, Object{Key: key, Version: falseVersion}, &p)
+	return errors.Is(err, ErrChanged)
 }
 
 // checkSource returns [ErrChanged] if the parts that were just copied may be from another version of source.
