@@ -22,6 +22,7 @@ example = functools.partial(guide_example, page="checkpoints.md")
 
 def new_job(seed=0, tied=True):
     model = awkward_model(seed, tied)
+    model.append(torch.nn.Linear(1, 2, dtype=torch.bfloat16))  # one class would have no gradient
     model.register_buffer("large", torch.rand(600, 601))  # a file above 1 MiB is stored in pieces
     return DistributedDataParallel(model), torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
 
@@ -52,12 +53,13 @@ def test_killed_save_leaves_the_previous_file(writable_s3, key, tied):
 
 def batches(count):
     generator = torch.Generator().manual_seed(dist.get_rank())
-    return [torch.rand(1, 7, generator=generator).bfloat16() for _ in range(count)]
+    labels = torch.tensor([1])
+    return [(torch.rand(1, 7, generator=generator).bfloat16(), labels) for _ in range(count)]
 
 
 def train(model, optimizer, batches):
-    for batch in batches:
-        model(batch).mean().backward()
+    for images, labels in batches:
+        torch.nn.functional.cross_entropy(model(images), labels).backward()
         optimizer.step()
         optimizer.zero_grad()
 
@@ -111,7 +113,7 @@ def test_killed_save_has_no_completion_marker(origin, key):
 
 @pytest.mark.parametrize("workers", [0, 1])
 def test_preempted_job_resumes_to_the_same_weights(writable_s3, key, workers):
-    samples = list(torch.rand(24, 7).bfloat16())
+    samples = [(torch.rand(7).bfloat16(), number % 2) for number in range(24)]
 
     def new_loader():
         group = dist.group.WORLD
