@@ -25,7 +25,7 @@ type FileSystem interface {
 
 var (
 	// ErrNoDir is a case of ErrMisconfigured in which the directory of an origin does not exist.
-	ErrNoDir = errors.New("is not a directory; check its spelling, and mount it on every node")
+	ErrNoDir = errors.New("is not a directory; check its spelling, and create or mount it on every node")
 	// ErrEmptyDir is the case in which that directory is empty, as a mount point is without its file system.
 	ErrEmptyDir = errors.New("is empty; mount it on every node, or add files to it")
 )

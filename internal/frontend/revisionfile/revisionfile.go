@@ -60,7 +60,7 @@ func (s Store) At(
 		return err
 	})
 	if errors.Is(err, os.ErrNotExist) || errors.Is(err, kvd.ErrNotFound) {
-		return nil, fmt.Errorf("read revision file %s: %w: %v", name, kvd.ErrNoRevision, err)
+		return nil, fmt.Errorf("read revision file %s: %w: %v; check the file's name", name, kvd.ErrNoRevision, err)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read revision file %s: %w", name, err)

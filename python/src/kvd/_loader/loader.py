@@ -356,7 +356,8 @@ class DataLoader:
             raise InvalidError(
                 f"cannot resume: the global batch size changed from {state['global_batch_size']} "
                 f"to {self.global_batch_size}, so code that counts batches would skip samples; "
-                "adjust batch_size or, in a loop of your own, pass allow_batch_change=True"
+                "adjust batch_size or, in a loop of your own, "
+                "pass allow_batch_change=True to DataLoader"
             )
         if state["epoch"] < 0 or not 0 <= state["position"] <= state["size"]:
             raise InvalidError("cannot resume: the state's epoch or position is out of range")
