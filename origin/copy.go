@@ -41,7 +41,7 @@ func (o *Origin) CopyParts(ctx context.Context, u Upload, source Object) ([]Part
 	copies := o.DivideCopy(source.Size, PartSize(source.Size))
 	var refused bool
 	if _, isKnown := o.enforced.Load(sourceCondition{}); !isKnown && o.CopiesRanges() {
-		refused = o.refusesFalseSource(ctx, u, source.Key, *copies[0])
+		refused = o.refusesFalseSource(ctx, u, source.Key)
 	}
 	if err := o.copyAll(ctx, u, source, copies); err != nil {
 		return nil, err
@@ -101,10 +101,11 @@ func (o *Origin) copyPart(ctx context.Context, u Upload, source Object, p *Sized
 // version than the request names.
 type sourceCondition struct{}
 
-// refusesFalseSource tries to fill p from a version that the source does not have. The caller must then copy p
-// itself. A spare part would not do, because Ceph refuses to complete an upload without all of its parts.
-func (o *Origin) refusesFalseSource(ctx context.Context, u Upload, key string, p SizedPart) bool {
-	err := o.copyPart(ctx, u, Object{Key: key, Version: falseVersion}, &p)
+// refusesFalseSource tries to fill the first part from a version that the source does not have. The caller must
+// then replace that part. A spare part would not do, because Ceph refuses to complete an upload without all its parts.
+func (o *Origin) refusesFalseSource(ctx context.Context, u Upload, key string) bool {
+	first := &SizedPart{Part: Part{Number: 1}, Size: 1}
+	err := o.copyPart(ctx, u, Object{Key: key, Version: falseVersion}, first)
 	return errors.Is(err, ErrChanged)
 }
 
