@@ -47,8 +47,10 @@ const (
 	errNoReplica rejection = "node has no replica of the snapshot's Raft group"
 	errOldTerm   rejection = "an empty replica requires a snapshot from the leader's current term"
 	errBusy      rejection = "another snapshot of the group is being received"
-	errStale     rejection = "snapshot is not newer than the replica"
 )
+
+// errStale means that the replica does not need a snapshot, because it has applied that index.
+var errStale = errors.New("snapshot is not newer than the replica")
 
 // Receiver implements the Snapshot and SnapshotProgress RPCs. It receives one snapshot per replica
 // at a time, because each snapshot needs as much disk space as the whole replica.
@@ -182,9 +184,13 @@ func (r *Receiver) progress(ctx context.Context, sm *fsm.StateMachine, id transf
 }
 
 // Snapshot receives a snapshot onto disk. Raft then decides whether to install it.
+//
+// A snapshot that the replica does not need counts as installed, so that the leader continues with
+// the entries after it. After a failure, the leader returns to the last index that it has seen
+// acknowledged. If its log no longer reaches that far, it would send the same snapshot forever.
 func (r *Receiver) Snapshot(rpc kvdv1.Peer_SnapshotServer) error {
 	switch err := r.receive(rpc); {
-	case err == nil:
+	case err == nil, errors.Is(err, errStale):
 		return rpc.SendAndClose(&kvdv1.SnapshotAck{Installed: true})
 	case errors.As(err, new(rejection)):
 		return rpc.SendAndClose(&kvdv1.SnapshotAck{RejectReason: err.Error()})
@@ -347,9 +353,9 @@ func (r *Receiver) openIncoming(
 	r.mu.Lock()
 	retained := extract(&r.mu.retained, func(in *incoming) bool { return in.sm == sm })
 	r.mu.Unlock()
-	if applied := sm.AppliedIndex(); index <= applied {
+	if index <= sm.AppliedIndex() {
 		r.discard(retained...)
-		return nil, fmt.Errorf("%w: snapshot index %d, applied index %d", errStale, index, applied)
+		return nil, errStale
 	}
 	for _, in := range retained {
 		if in.ID == id && in.Index == index && in.Pos.Items == h.GetResumeItems() && in.Pos.Sum == h.GetResumeSum() {

@@ -145,8 +145,6 @@ func TestReceiveInvalid(t *testing.T) {
 		mutate func(*script)
 		want   rejection
 	}{
-		"old index":     {func(s *script) { *s.message.Snapshot.Metadata.Index = 1 }, errStale},
-		"no metadata":   {func(s *script) { s.message.Snapshot, s.message.Term = nil, nil }, errStale},
 		"old term":      {func(s *script) { *s.message.Term++ }, errOldTerm},
 		"newer format":  {func(s *script) { s.header.Format++ }, errFormat},
 		"unknown group": {func(s *script) { s.header.Group = 77 }, errNoReplica},
@@ -156,6 +154,16 @@ func TestReceiveInvalid(t *testing.T) {
 		require.NoError(t, dst.Snapshot(s), name)
 		require.False(t, s.ack.GetInstalled(), name)
 		require.Contains(t, s.ack.GetRejectReason(), tc.want.Error(), name)
+		requireUnchanged(name)
+	}
+	for name, mutate := range map[string]func(*script){
+		"old index":   func(s *script) { *s.message.Snapshot.Metadata.Index = 1 },
+		"no metadata": func(s *script) { s.message.Snapshot, s.message.Term = nil, nil },
+	} {
+		s := src.script(0)
+		mutate(s)
+		require.NoError(t, dst.Snapshot(s), name)
+		require.True(t, s.ack.GetInstalled(), name)
 		requireUnchanged(name)
 	}
 	src.write(1, 101, nil, "invalid")

@@ -47,7 +47,9 @@ func TestSendResumes(t *testing.T) {
 	size := payloadBytes(&kvdv1.SnapshotChunk{Items: src.items()})
 	require.EqualValues(t, size, dst.received.n.Load(), "each item must be received exactly once")
 
-	require.ErrorAs(t, src.send(t.Context(), 2, 1, snapMessage()), new(rejection))
+	// A leader that missed the acknowledgment must be able to go on with its log.
+	require.NoError(t, src.send(t.Context(), 2, 1, snapMessage()))
+	require.EqualValues(t, size, dst.received.n.Load())
 	require.Empty(t, src.Sender.mu.retained)
 }
 
