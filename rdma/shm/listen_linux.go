@@ -134,7 +134,7 @@ func listen(path, stale string, private bool) (*listener, error) {
 	// Bind under a temporary name and rename, so that the socket atomically replaces any leftover
 	// socket file and appears with its final permissions.
 	temp := path + "~"
-	if err := os.Remove(temp); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := removeIfExists(temp); err != nil {
 		return nil, fmt.Errorf("shm: cannot use socket %s: %w", temp, err)
 	}
 	l, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: temp, Net: "unixpacket"})
@@ -156,16 +156,22 @@ func listen(path, stale string, private bool) (*listener, error) {
 	return &listener{UnixListener: l, path: path, file: info}, nil
 }
 
-// Close stops listening, and removes the socket file unless another listener has replaced it.
+// Close removes the socket file, unless another listener has replaced it, and then stops listening.
+// The order matters, because other processes remove or replace a socket that has no listener.
 func (l *listener) Close() error {
-	err := l.UnixListener.Close()
+	var err error
 	if info, statErr := os.Lstat(l.path); statErr == nil && os.SameFile(info, l.file) {
-		err = errors.Join(err, os.Remove(l.path))
-		if lockErr := os.Remove(l.path + ".lock"); !errors.Is(lockErr, fs.ErrNotExist) { // a tmp cleaner may remove it
-			err = errors.Join(err, lockErr)
-		}
+		err = errors.Join(removeIfExists(l.path+".lock"), removeIfExists(l.path))
 	}
-	return err
+	return errors.Join(err, l.UnixListener.Close())
+}
+
+// removeIfExists removes a file that a cleaner of temporary files may have removed already.
+func removeIfExists(path string) error {
+	if err := os.Remove(path); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
 }
 
 // checkVacant returns an error unless path is missing or is a socket that no process listens on.

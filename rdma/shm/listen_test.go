@@ -10,10 +10,12 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/rdma"
 )
@@ -222,4 +224,31 @@ func TestCloseWithoutLockFile(t *testing.T) {
 	require.NoError(t, os.Remove(path+".lock"))
 	require.NoError(t, l.Close())
 	require.NoFileExists(t, path)
+}
+
+// Nodes of different clusters can share a directory and a node ID. Each removes the sockets of that
+// ID that have no listener, which must not disturb one that is closing.
+func TestCloseWhileOthersRemoveStaleSockets(t *testing.T) {
+	dir := t.TempDir()
+	var g errgroup.Group
+	var boots atomic.Uint64
+	for range 8 {
+		g.Go(func() error {
+			for range 150 {
+				path := filepath.Join(dir, fmt.Sprintf("1-%x.sock", boots.Add(1)))
+				l, err := listen(path, filepath.Join(dir, "1-*.sock"), true)
+				if err != nil {
+					return err
+				}
+				if err := l.Close(); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	}
+	require.NoError(t, g.Wait())
+	left, err := os.ReadDir(dir)
+	require.NoError(t, err)
+	require.Empty(t, left)
 }
