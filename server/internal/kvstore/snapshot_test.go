@@ -167,6 +167,66 @@ func TestSnapshotCatchUp(t *testing.T) {
 	})
 }
 
+// mutedConn is a connection that loses what is written to it while muted is set.
+type mutedConn struct {
+	net.Conn
+	muted *atomic.Bool
+}
+
+func (c mutedConn) Write(b []byte) (int, error) {
+	if c.muted.Load() {
+		return len(b), nil
+	}
+	return c.Conn.Write(b)
+}
+
+// A leader that misses a follower's acknowledgments may truncate the entries that it thinks the
+// follower lacks. It then offers a snapshot that the follower does not need.
+func TestSnapshotAfterLostAcknowledgments(t *testing.T) {
+	servertest.Virtual(t, func(t *testing.T) {
+		var muted [3]atomic.Bool
+		c := &laggingCluster{Cluster: servertest.Start(t, 3, 1, func(cfg *server.Config) {
+			cfg.LogRetainEntries = 20
+			node := servertest.FounderID(cfg) - 1
+			cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+				conn, err := servertest.Dial(ctx, addr)
+				if err != nil {
+					return nil, err
+				}
+				return mutedConn{conn, &muted[node]}, nil
+			}
+		})}
+		_, err := c.Put("key", "acknowledged", nil)
+		require.NoError(t, err)
+		c.lead = c.LeaderOf(1)
+		c.follower = (c.lead + 1) % 3
+		c.awaitCatchUp()
+		acknowledged := c.replica(c.lead).AppliedIndex()
+
+		muted[c.follower].Store(true)
+		for range 30 {
+			_, err := c.Put("key", "not acknowledged", nil)
+			require.NoError(t, err)
+		}
+		c.truncateLog(acknowledged + 1)
+		c.awaitCatchUp()
+		// The broken connection makes the leader return to the last acknowledged entry.
+		c.StopNode(c.follower)
+		time.Sleep(time.Second)
+		muted[c.follower].Store(false)
+		c.MustStart(c.follower)
+		testutil.Eventually(t, "the leader offers a snapshot", func() bool {
+			return c.leaderMetric("kvd_snapshots_sent_total", "") > 0
+		})
+		require.Zero(t, c.received())
+
+		c.StopNode(3 - c.lead - c.follower)
+		_, err = c.Put("key", "needs the follower", nil)
+		require.NoError(t, err)
+		require.Zero(t, c.leaderMetric("kvd_snapshots_sent_total", "failed"))
+	})
+}
+
 func TestSnapshotResumesAfterDisconnect(t *testing.T) {
 	servertest.Virtual(t, func(t *testing.T) {
 		c := startLagging(t, 6)
