@@ -49,9 +49,6 @@ const (
 	errBusy      rejection = "another snapshot of the group is being received"
 )
 
-// errStale means that the replica does not need a snapshot, because it has applied that index.
-var errStale = errors.New("snapshot is not newer than the replica")
-
 // Receiver implements the Snapshot and SnapshotProgress RPCs. It receives one snapshot per replica
 // at a time, because each snapshot needs as much disk space as the whole replica.
 //
@@ -184,13 +181,9 @@ func (r *Receiver) progress(ctx context.Context, sm *fsm.StateMachine, id transf
 }
 
 // Snapshot receives a snapshot onto disk. Raft then decides whether to install it.
-//
-// A snapshot that the replica does not need counts as installed, so that the leader continues with
-// the entries after it. After a failure, the leader returns to the last index that it has seen
-// acknowledged. If its log no longer reaches that far, it would send the same snapshot forever.
 func (r *Receiver) Snapshot(rpc kvdv1.Peer_SnapshotServer) error {
 	switch err := r.receive(rpc); {
-	case err == nil, errors.Is(err, errStale):
+	case err == nil:
 		return rpc.SendAndClose(&kvdv1.SnapshotAck{Installed: true})
 	case errors.As(err, new(rejection)):
 		return rpc.SendAndClose(&kvdv1.SnapshotAck{RejectReason: err.Error()})
@@ -227,6 +220,13 @@ func (r *Receiver) receive(rpc kvdv1.Peer_SnapshotServer) error {
 	}
 	if err := group.CheckSnapshot(m, termEnds); err != nil {
 		return rejection(err.Error())
+	}
+	// A snapshot that the replica does not need counts as installed, even if there is no room for it.
+	// After a failure, the leader returns to the last index that it has seen acknowledged. If its log
+	// no longer reaches that far, it would offer the same snapshot forever.
+	if md.GetIndex() <= sm.AppliedIndex() {
+		r.cfg.Logger.Info("skipping a snapshot that is already applied", "shard", sm.ID, "index", md.GetIndex())
+		return nil
 	}
 	s, err := r.admit(rpc.Context(), sm, newTransferID(h.GetFrom(), h.GetSnapshotId()), r.shrinks(sm, m))
 	if err != nil {
@@ -282,7 +282,8 @@ func (r *Receiver) parseHeader(h *kvdv1.SnapshotHeader) (*raftpb.Message, error)
 	}
 	m := &raftpb.Message{}
 	if proto.Unmarshal(h.GetMessage(), m) != nil || m.GetType() != raftpb.MessageType_MsgSnap ||
-		m.GetFrom() != from || m.GetTo() != r.cfg.Members.Self().GetNodeId() {
+		m.GetFrom() != from || m.GetTo() != r.cfg.Members.Self().GetNodeId() ||
+		m.GetSnapshot().GetMetadata().GetIndex() == 0 {
 		return nil, rpcerr.Invalid("snapshot header contains an invalid Raft message")
 	}
 	return m, nil
@@ -353,10 +354,6 @@ func (r *Receiver) openIncoming(
 	r.mu.Lock()
 	retained := extract(&r.mu.retained, func(in *incoming) bool { return in.sm == sm })
 	r.mu.Unlock()
-	if index <= sm.AppliedIndex() {
-		r.discard(retained...)
-		return nil, errStale
-	}
 	for _, in := range retained {
 		if in.ID == id && in.Index == index && in.Pos.Items == h.GetResumeItems() && in.Pos.Sum == h.GetResumeSum() {
 			r.cfg.Logger.Info("resuming snapshot transfer", "shard", sm.ID, "from", id.Node, "items", in.Pos.Items)

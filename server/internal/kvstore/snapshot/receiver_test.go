@@ -126,6 +126,7 @@ func TestReceiveInvalid(t *testing.T) {
 			"wrong type":        func(s *script) { *s.message.Type = raftpb.MessageType_MsgApp },
 			"wrong sender":      func(s *script) { *s.message.From = 9 },
 			"wrong recipient":   func(s *script) { *s.message.To = 9 },
+			"no metadata":       func(s *script) { s.message.Snapshot = nil },
 		},
 		codes.FailedPrecondition: {
 			"no header":             func(s *script) { s.header, s.message = nil, nil },
@@ -154,16 +155,6 @@ func TestReceiveInvalid(t *testing.T) {
 		require.NoError(t, dst.Snapshot(s), name)
 		require.False(t, s.ack.GetInstalled(), name)
 		require.Contains(t, s.ack.GetRejectReason(), tc.want.Error(), name)
-		requireUnchanged(name)
-	}
-	for name, mutate := range map[string]func(*script){
-		"old index":   func(s *script) { *s.message.Snapshot.Metadata.Index = 1 },
-		"no metadata": func(s *script) { s.message.Snapshot, s.message.Term = nil, nil },
-	} {
-		s := src.script(0)
-		mutate(s)
-		require.NoError(t, dst.Snapshot(s), name)
-		require.True(t, s.ack.GetInstalled(), name)
 		requireUnchanged(name)
 	}
 	src.write(1, 101, nil, "invalid")
@@ -281,6 +272,21 @@ func TestReceiveDiskFull(t *testing.T) {
 	dst.capacity.Store(dst.received.n.Load() + 1)
 	require.NoError(t, dst.receive(src.script(15)))
 	dst.requireInstalls(src)
+}
+
+func TestReceiveAppliedSnapshot(t *testing.T) {
+	src, dst := newSource(t, 100), newTestNode(t, 2)
+	require.NoError(t, dst.receive(src.script(0)))
+	dst.requireInstalls(src)
+	received := dst.received.n.Load()
+
+	dst.capacity.Store(0)
+	s := src.script(0)
+	require.NoError(t, dst.Snapshot(s), "a snapshot that is not needed takes no disk space")
+	require.True(t, s.ack.GetInstalled())
+	require.Equal(t, received, dst.received.n.Load())
+	require.Empty(t, dst.onDisk())
+	require.Empty(t, dst.stepped)
 }
 
 func TestFullDiskAcceptsSmallerSnapshot(t *testing.T) {
