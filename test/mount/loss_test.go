@@ -244,6 +244,8 @@ func (s *lossScenario) replaceWhilePaused() {
 	require.NoError(s.t, runs.AcknowledgeLoss(s.t.Context()))
 	s.save(runs, "in-the-second-successor")
 
+	// Puts cannot be counted, because each minute the nodes check their access with one that has no effect.
+	s.saved.Watch(func(key string) { s.t.Errorf("%s was changed after the cluster was replaced", key) })
 	before := s.runsServer.Counts()
 	s.signal(syscall.SIGCONT)
 	_, err = s.runs.Put(s.t.Context(), []byte("refused"), []byte("x"))
@@ -251,7 +253,7 @@ func (s *lossScenario) replaceWhilePaused() {
 	s.cluster.awaitHealth(s.t, health.Unavailable, health.Replaced)
 	s.startReaders(successor.Endpoints()).finish()
 	after := s.runsServer.Counts()
-	require.Equal(s.t, before.Puts+before.Uploads+before.Parts, after.Puts+after.Uploads+after.Parts)
+	require.Equal(s.t, before.Uploads+before.Parts, after.Uploads+after.Parts)
 	requireSame(s.t, checkpointOf("stranded"), s.runs.stored("stranded"))
 }
 
