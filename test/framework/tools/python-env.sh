@@ -36,7 +36,7 @@ oldest)
 	.venv/bin/uv venv --clear --python "$python" "$environment"
 	install --resolution lowest-direct --requirements pyproject.toml \
 		--extra={torch,fsspec,lightning,transformers,parquet}
-	install "${wheel[@]}" pytest pytest-timeout 'datasets==4.1.*'
+	install "${wheel[@]}" pytest pytest-timeout trustme 'datasets==4.1.*'
 	;;
 endings)
 	rm -rf .venv/endings-*
