@@ -11,3 +11,10 @@ def free_pinned_memory():
     yield
     ring._rings.clear()
     stage._cache.forget()
+
+
+@pytest.fixture
+def fsdp_on_cpus(monkeypatch):
+    """Add the methods that FSDP2 calls, and that PyTorch 2.6 has only for GPUs."""
+    for name in "record_event", "wait_event":
+        monkeypatch.setattr(f"torch.cpu.Stream.{name}", lambda *_: None, raising=False)

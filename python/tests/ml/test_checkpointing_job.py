@@ -123,6 +123,7 @@ def load_from_bucket(server, job, directory):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("fsdp_on_cpus")
 @pytest.mark.filterwarnings("ignore:torch.distributed is .*single process")
 @pytest.mark.parametrize("counts", [(2, 2, 2, 2), (2, 3, 2, 3)], ids=["same ranks", "other ranks"])
 def test_killed_job_ends_with_the_same_weights(tmp_path, counts):

@@ -229,11 +229,9 @@ def test_lightning_trains_without_shuffling():
     run_ranks(RANKS, run)
 
 
+@pytest.mark.usefixtures("fsdp_on_cpus")
 @pytest.mark.parametrize("ranks", [2, 3])
-def test_plain_loop_with_fsdp(monkeypatch, ranks):
-    for name in "record_event", "wait_event":  # PyTorch 2.6 has them only for GPUs
-        monkeypatch.setattr(torch.cpu.Stream, name, lambda *_: None, raising=False)
-
+def test_plain_loop_with_fsdp(ranks):
     @torch.no_grad()
     def evaluate(loader):
         # Only an inner module gathers its weights in every step.
