@@ -5,7 +5,6 @@ package main
 import (
 	"bufio"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net/url"
@@ -125,8 +124,7 @@ func openLog(name, dir string) (*os.File, error) {
 	return log, nil
 }
 
-// openDefaultLog opens the log for a mount point with a shared lock. The mount inherits that, which shows kvd clean in
-// any container that the log is in use.
+// openDefaultLog opens the log for a mount point.
 func openDefaultLog(dir string) (*os.File, error) {
 	root, err := localcache.Root()
 	if err != nil {
@@ -139,25 +137,11 @@ func openDefaultLog(dir string) (*os.File, error) {
 	if err := os.MkdirAll(localcache.LogDir(root), 0o700); err != nil {
 		return nil, fmt.Errorf("open the log: %w; %s", err, localcache.DirRemedy)
 	}
-	log, err := os.OpenFile(defaultLog(root, abs), os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o600)
+	log, err := localcache.OpenLog(defaultLog(root, abs))
 	if err != nil {
 		return nil, fmt.Errorf("open the log: %w; choose another file with --log-file", err)
 	}
-	_ = syscall.Flock(int(log.Fd()), syscall.LOCK_SH) // a mount also works without its log
 	return log, nil
-}
-
-// removeUnusedLog deletes a default log, unless a mount has it open.
-func removeUnusedLog(path string) error {
-	log, err := os.OpenFile(path, os.O_RDWR, 0)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = log.Close() }()
-	if errors.Is(syscall.Flock(int(log.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK) {
-		return nil
-	}
-	return os.Remove(path)
 }
 
 // defaultLog returns the log of a background mount on an absolute path. The name of a long path keeps its end.

@@ -156,7 +156,7 @@ func clean(ctx context.Context, out io.Writer) error {
 		errs = append(errs, removeCache(ctx, path))
 	}
 	for _, log := range localcache.Entries(localcache.LogDir(root), "") {
-		errs = append(errs, removeUnusedLog(log))
+		errs = append(errs, localcache.RemoveUnusedLog(log))
 	}
 	fmt.Fprintf(out, "freed %s in %s\n", humanize.IBytes(before-min(node.Size(root), before)), root)
 	return errors.Join(errs...)

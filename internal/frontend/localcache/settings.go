@@ -59,9 +59,6 @@ func createRoot(parent string) (string, error) {
 	return dir.Path, dir.Close()
 }
 
-// LogDir returns the directory for the logs of mounts, which may not exist.
-func LogDir(root string) string { return filepath.Join(root, "logs") }
-
 // Host returns the name of this host, in a form that can be part of a file name.
 func Host() string {
 	host, _ := os.Hostname()
