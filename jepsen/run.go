@@ -39,6 +39,8 @@ func (f *flags) testsChunks() bool {
 const (
 	startTimeout = 90 * time.Second
 	healTimeout  = 90 * time.Second
+	// transferTimeout is short, so that a partitioned node does not delay other leadership transfers.
+	transferTimeout = 500 * time.Millisecond
 
 	verbsConnectTimeout = 20 * time.Second
 	verbsHedgeMin       = 200 * time.Millisecond
@@ -465,23 +467,25 @@ func (r *run) startWorker(ctx context.Context, host string, clients []worker.Cli
 	}
 	cmd.Stderr = logFile
 	cfg := worker.Config{
-		Name:        host,
-		Endpoints:   r.env.Endpoints(),
-		Clients:     clients,
-		Origin:      r.origin(),
-		OriginURL:   r.originURL(),
-		WriteBack:   r.f.writesBack(),
-		Pieces:      r.f.pieces,
-		Evict:       r.f.workload == "evict",
-		CallTimeout: r.f.opTimeout,
-		DialTimeout: startTimeout,
-		CAFile:      r.env.Credentials.CAFile(),
-		RootToken:   r.env.Credentials.RootToken,
+		Name:            host,
+		Endpoints:       r.env.Endpoints(),
+		Clients:         clients,
+		Origin:          r.origin(),
+		OriginURL:       r.originURL(),
+		WriteBack:       r.f.writesBack(),
+		Pieces:          r.f.pieces,
+		Evict:           r.f.workload == "evict",
+		CallTimeout:     r.f.opTimeout,
+		DialTimeout:     startTimeout,
+		TransferTimeout: transferTimeout,
+		CAFile:          r.env.Credentials.CAFile(),
+		RootToken:       r.env.Credentials.RootToken,
 	}
 	if r.f.transport == verbs {
-		// Software RDMA on an emulated CPU is slow to connect and to read.
+		// Software RDMA on an emulated CPU is slow to connect and to read, and so is an election.
 		cfg.ConnectTimeout = verbsConnectTimeout
 		cfg.HedgeMin = verbsHedgeMin
+		cfg.TransferTimeout = r.f.opTimeout
 	}
 	return worker.Start(ctx, cfg, cmd, r.env.Starter(host))
 }

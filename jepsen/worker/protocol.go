@@ -24,6 +24,8 @@ type Config struct {
 	Evict       bool   // a namespace that evicts has them
 	CallTimeout time.Duration
 	DialTimeout time.Duration // for the first connection of each client
+	// TransferTimeout limits the wait for a leadership transfer.
+	TransferTimeout time.Duration
 	// ConnectTimeout and HedgeMin configure the clients.
 	ConnectTimeout, HedgeMin time.Duration
 }

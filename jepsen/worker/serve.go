@@ -192,7 +192,6 @@ func (s *server) close() {
 }
 
 const (
-	transferTimeout  = 500 * time.Millisecond
 	readTimeout      = 200 * time.Millisecond
 	deleteAllTimeout = time.Minute
 )
@@ -241,8 +240,7 @@ func (s *server) handle(ctx context.Context, req *Request) Response {
 	case req.Stats:
 		r.Stats = s.stats()
 	case req.Transfer != nil:
-		// Use a short timeout, so that a partitioned node does not delay other transfers.
-		short, cancel := context.WithTimeout(ctx, transferTimeout)
+		short, cancel := context.WithTimeout(ctx, s.cfg.TransferTimeout)
 		err = s.admin.TransferLeader(short, req.Transfer.Shard, req.Transfer.To)
 		cancel()
 	case req.Fill != nil:

@@ -27,8 +27,6 @@ func TestRDMAJepsen(t *testing.T) {
 	t.Logf("%s%s", r.stdout, r.stderr)
 	require.Zero(t, r.code)
 	require.True(t, strings.HasPrefix(r.stdout, "PASS"), r.stdout)
-	// Require only that the run killed and paused nodes. Under emulation, a leadership transfer can
-	// stall for the rest of the run, so the seed was chosen to schedule it after the other faults.
-	require.Regexp(t, `faults seen: kill \d+, stop \d+`, r.stderr)
+	require.Regexp(t, `faults seen: kill \d+, stop \d+, transfer \d+`, r.stderr)
 	require.Regexp(t, `gets by transport: .*verbs \d+`, r.stderr)
 }
