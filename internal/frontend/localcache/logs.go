@@ -2,6 +2,7 @@ package localcache
 
 import (
 	"errors"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"syscall"
@@ -30,6 +31,9 @@ func OpenLog(path string) (*os.File, error) {
 // RemoveUnusedLog deletes a log, unless a mount has it open.
 func RemoveUnusedLog(path string) error {
 	log, err := os.OpenFile(path, os.O_RDWR, 0)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
 	if err != nil {
 		return err
 	}

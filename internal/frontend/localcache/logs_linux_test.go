@@ -21,6 +21,7 @@ func TestLogIsKeptWhileOpen(t *testing.T) {
 	require.NoError(t, log.Close())
 	require.NoError(t, RemoveUnusedLog(path))
 	require.NoFileExists(t, path)
+	require.NoError(t, RemoveUnusedLog(path), "another process may remove a log first")
 }
 
 func TestOpenLogReplacesALogThatIsBeingRemoved(t *testing.T) {
