@@ -3,6 +3,7 @@
 package shm
 
 import (
+	"os"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -16,11 +17,12 @@ func TestLendFile(t *testing.T) {
 	c, ep := s.connectEndpoint()
 	require.True(t, c.CanLendFiles())
 	got := make([]byte, 1)
+	size := uint64(os.Getpagesize()) // memory is allocated in whole pages
 
 	var offsets []uint64
 	var recalls []func()
 	for i := range fileSlots {
-		m := s.alloc(4096)
+		m := s.alloc(size)
 		m.Bytes()[7] = byte(i)
 		offset, recall, err := c.LendFile(t.Context(), m.FD())
 		require.NoError(t, err)
@@ -30,10 +32,10 @@ func TestLendFile(t *testing.T) {
 	for i, offset := range offsets {
 		require.NoError(t, ep.ReadLent(got, offset+7))
 		require.EqualValues(t, i, got[0])
-		require.ErrorIs(t, ep.ReadLent(got, offset+4096), rdma.ErrAccess)
+		require.ErrorIs(t, ep.ReadLent(got, offset+size), rdma.ErrAccess)
 	}
 
-	extra := s.alloc(4096)
+	extra := s.alloc(size)
 	_, _, err := c.LendFile(t.Context(), extra.FD())
 	require.ErrorIs(t, err, rdma.ErrExhausted)
 	recalls[3]()
