@@ -400,6 +400,27 @@ func TestDamageIsDetected(t *testing.T) {
 	}
 }
 
+// A scan must not yield the error of a malformed entry once its caller has stopped.
+func TestScanStopsBeforeMalformedEntry(t *testing.T) {
+	entries := samples(3)
+	var leaf blockBuilder
+	for _, e := range entries {
+		leaf.addEntry(e, 0)
+	}
+	leaf.buf = leaf.buf[:len(leaf.buf)-1]
+	root := leaf.finish(0)
+	v := viewOf(fileOf(slices.Concat(root, encodeFooter(footer{root: extent{0, len(root), xxh3.Hash(root)}}))))
+
+	for e, err := range v.All(t.Context()) {
+		require.NoError(t, err)
+		if e.Key == entries[1].Key {
+			break
+		}
+	}
+	_, err := collect(v.All(t.Context()))
+	require.ErrorIs(t, err, ErrDamaged)
+}
+
 // FuzzReader reads an index whose root, which can be a leaf, has arbitrary contents but a valid checksum.
 func FuzzReader(f *testing.F) {
 	var leaf, root blockBuilder

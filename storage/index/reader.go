@@ -343,13 +343,16 @@ func (s *scanner) visit(ctx context.Context, b *block) error {
 
 func (s *scanner) visitLeaf(leaf *block) error {
 	var c leafCursor
-	for more := c.seekKey(leaf, s.start); more && !s.done; more = c.next() {
+	for more := c.seekKey(leaf, s.start); more; more = c.next() {
 		if string(c.key) < s.start || string(c.key) <= s.last {
 			return malformed(leaf.offset)
 		}
 		e := c.entry()
 		s.last = e.Key
 		s.done = e.Key >= s.end || !s.yield(e, nil)
+		if s.done {
+			return nil
+		}
 	}
 	if c.failed {
 		return malformed(leaf.offset)
