@@ -112,8 +112,10 @@ func build(dir, path string, guided bool) (binary, []byte, error) {
 
 func (b binary) run(fn string, d time.Duration) (out []byte, err error) {
 	for range attempts {
+		// By default, the fuzzer spends up to a minute on minimizing each input that reaches new code,
+		// which would leave a short run no time for other inputs.
 		cmd := exec.Command(b.path, "-test.paniconexit0", "-test.run=^$", "-test.fuzz=^"+fn+"$",
-			"-test.fuzztime="+d.String(), "-test.fuzzcachedir="+b.cache)
+			"-test.fuzztime="+d.String(), "-test.fuzzminimizetime=10x", "-test.fuzzcachedir="+b.cache)
 		cmd.Dir = b.dir
 		out, err = cmd.CombinedOutput()
 		if err == nil || !spuriousDeadline(out) {
