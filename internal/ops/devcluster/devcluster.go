@@ -7,7 +7,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -26,7 +25,6 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/kvd-io/kvd/internal/base/memory"
-	"github.com/kvd-io/kvd/internal/base/ports"
 	"github.com/kvd-io/kvd/internal/base/syncutil"
 	"github.com/kvd-io/kvd/internal/base/terminal"
 )
@@ -106,9 +104,14 @@ func Start(ctx context.Context, cfg Config) (*Cluster, error) {
 	// The nodes share a host with their user, so they take memory only as they need it.
 	cfg.Env = append([]string{"KVD_PREFAULT=false"}, cfg.Env...)
 	c := &Cluster{cfg: cfg}
-	addrs, err := chooseAddrs(cfg)
-	if err != nil {
-		return nil, err
+	var addrs []nodeAddrs
+	for i := range cfg.Nodes {
+		a, release, err := cfg.reserveAddrs(i)
+		if err != nil {
+			return nil, fmt.Errorf("choose the ports of node %d: %w", i+1, err)
+		}
+		defer release()
+		addrs = append(addrs, a)
 	}
 	var seeds []string
 	for _, a := range addrs {
@@ -151,11 +154,11 @@ func (c *Cluster) Join(ctx context.Context, extra ...string) (*Node, error) {
 }
 
 func (c *Cluster) join(ctx context.Context, seeds string, extra ...string) (*Node, error) {
-	addrs, err := chooseAddrs(Config{Nodes: 1})
+	addrs, err := freeAddrs(loopback)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("choose the ports of node %d: %w", len(c.nodes)+1, err)
 	}
-	n := c.addNode(addrs[0], slices.Concat([]string{"--join", seeds}, c.cfg.Args, extra))
+	n := c.addNode(addrs, slices.Concat([]string{"--join", seeds}, c.cfg.Args, extra))
 	if err := n.Start(); err != nil {
 		return nil, err
 	}
@@ -198,47 +201,6 @@ func (c *Cluster) addNode(a nodeAddrs, args []string) *Node {
 	}, args...)
 	c.nodes = append(c.nodes, n)
 	return n
-}
-
-// nodeAddrs holds the listen addresses of one node.
-type nodeAddrs struct{ grpc, tcp, gossip, metrics string }
-
-func chooseAddrs(cfg Config) ([]nodeAddrs, error) {
-	out := make([]nodeAddrs, cfg.Nodes)
-	for i := range out {
-		host := "127.0.0.1"
-		if len(cfg.Hosts) > 0 {
-			host = cfg.Hosts[i]
-		}
-		var addrs []string
-		var err error
-		if cfg.Port == 0 {
-			addrs, err = ports.TakeAddrs(host, 4)
-		} else {
-			addrs, err = fixedAddrs(host, cfg.Port+i*PortStride, 4)
-		}
-		if err != nil {
-			return nil, fmt.Errorf("choose the ports of node %d: %w", i+1, err)
-		}
-		out[i] = nodeAddrs{grpc: addrs[0], tcp: addrs[1], gossip: addrs[2], metrics: addrs[3]}
-	}
-	return out, nil
-}
-
-// fixedAddrs returns n consecutive addresses, or an error if one is in use. Without that check, a
-// node of another cluster could answer the health check of a node that failed to listen.
-func fixedAddrs(host string, first, n int) ([]string, error) {
-	var addrs []string
-	for port := first; port < first+n; port++ {
-		addr := net.JoinHostPort(host, strconv.Itoa(port))
-		l, err := net.Listen("tcp", addr)
-		if err != nil {
-			return nil, err
-		}
-		_ = l.Close()
-		addrs = append(addrs, addr)
-	}
-	return addrs, nil
 }
 
 // Endpoints returns the gRPC addresses of all nodes, including stopped ones.
