@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -109,6 +110,10 @@ func (s *devSettings) run(ctx context.Context, out, errOut io.Writer) (err error
 	}
 	if n := len(s.hosts); n != 0 && n != s.nodes {
 		return cliflags.Usagef("--hosts lists %d addresses for %d nodes: expected one per node", n, s.nodes)
+	}
+	highest := math.MaxUint16 - (s.nodes-1)*devcluster.PortStride - (devcluster.PortsPerNode - 1)
+	if s.port < 0 || s.port > highest {
+		return cliflags.Usagef("--port %d: must be from 0 to %d, to leave room for the ports of all nodes", s.port, highest)
 	}
 	if s.temporary && s.dir != "" {
 		return cliflags.Usagef("--temporary deletes its directory, so it cannot be used with --dir")

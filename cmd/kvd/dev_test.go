@@ -14,6 +14,13 @@ func TestDevRefusesTLS(t *testing.T) {
 	}
 }
 
+func TestDevRefusesPortsOutOfRange(t *testing.T) {
+	for _, port := range []int{-1, 65513} {
+		s := &devSettings{nodes: 3, temporary: true, port: port}
+		require.ErrorContains(t, s.run(t.Context(), io.Discard, io.Discard), "must be from 0 to 65512", port)
+	}
+}
+
 func TestDevAccess(t *testing.T) {
 	hosts := []string{"10.0.0.1"}
 	for name, test := range map[string]struct {
