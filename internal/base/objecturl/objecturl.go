@@ -63,6 +63,9 @@ func Parse(raw string) (URL, error) {
 		return URL{}, errors.New("invalid URL: it has credentials or a port where the bucket belongs; " +
 			"set those in the environment")
 	}
+	if path.IsAbs(u.Path) {
+		return URL{}, fmt.Errorf("invalid URL: no bucket follows %s://; name one, or write file:/// for a directory", scheme)
+	}
 	if u.Path != "" && !isPlainPath(u.Path) {
 		return URL{}, errors.New(`invalid URL: its path has a control character, or an empty, "." or ".." element`)
 	}
