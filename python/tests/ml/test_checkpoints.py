@@ -199,6 +199,17 @@ def test_restore_skips_nothing(run):
         checkpoints.save(2, {"models": [state["model"]]})
 
 
+def test_directory_of_one_step_is_no_fresh_start(run, key):
+    with Checkpoints(run) as checkpoints:
+        checkpoints.save(60, {"loss": 1})
+    run.flush()
+    with (
+        Checkpoints(f"s3://writable/{key}/step-60") as checkpoints,
+        pytest.raises(kvd.InvalidError, match="step-60/ is one checkpoint"),
+    ):
+        checkpoints.restore({"loss": 0})
+
+
 def test_failed_listing_is_no_fresh_start(writable_s3, run, key):
     writable_s3.set_faults(DenyPrefix=key)
     try:

@@ -135,7 +135,8 @@ class Checkpoints:
 
         Raises:
             InvalidError: The checkpoint has a value under one of the state's names for which the
-                state has no place, as if the model had lost a layer.
+                state has no place, as if the model had lost a layer. Or `url` names a single
+                checkpoint, such as one step.
             RuntimeError, ValueError: The checkpoint lacks a value, or a model's tensor has another
                 shape.
         """
@@ -143,6 +144,7 @@ class Checkpoints:
         self._steps = None
         step = self._gather(self._newest)[0]
         if step is None:
+            self._gather(lambda: self._steps and self._steps.require_series())
             return None
         reader = StorageReader(self._client, path_of(step))
         restoration = self._on_all_ranks(lambda: states.Restoration(state, reader.read_metadata()))

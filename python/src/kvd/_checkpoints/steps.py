@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from .._base.log import log
 from .._client import Client
-from .._errors import NotFoundError, UnavailableError
+from .._errors import InvalidError, NotFoundError, UnavailableError
 from .directory import METADATA, impatient, url_of
 
 MARK = ".kvd-checkpoint"
@@ -46,6 +46,14 @@ class Steps:
         """Return the newest complete step."""
         steps = sorted(self._directories, reverse=True)
         return next((s for s in steps if self._inspect(self._client, s).is_complete), None)
+
+    def require_series(self) -> None:
+        """Refuse a job's directory that is itself one checkpoint, such as a step's."""
+        if _exists(self._client, METADATA):
+            raise InvalidError(
+                f"cannot restore: {url_of(self._client, '')} is one checkpoint, and not a job's "
+                "directory of steps; name that directory, or load this one with StorageReader"
+            )
 
     def begin(self, step: int) -> None:
         """Mark a step's directory, unless something else has created it."""
