@@ -109,20 +109,31 @@ func (d *Dir) TryLock() error {
 func LockDir(ctx context.Context, path string, patience time.Duration) (*Dir, error) {
 	deadline := time.Now().Add(patience)
 	for {
-		d, err := CreateDir(path)
-		if err != nil {
-			return nil, err
-		}
-		err = d.TryLock()
+		d, err := tryLockDir(path)
 		if err == nil {
 			return d, nil
 		}
-		_ = d.Close()
 		mayPass := errors.Is(err, ErrLocked) || errors.Is(err, fs.ErrNotExist)
 		if !mayPass || time.Now().After(deadline) || !syncutil.Sleep(ctx, pollInterval) {
 			return nil, err
 		}
 	}
+}
+
+// tryLockDir is one attempt of LockDir. It returns [fs.ErrNotExist] if another process removes the directory meanwhile.
+func tryLockDir(path string) (*Dir, error) {
+	d, err := CreateDir(path)
+	if errors.Is(err, fs.ErrExist) { // MkdirAll says so if the directory is gone before it can inspect it
+		d, err = OpenDir(path)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if err := d.TryLock(); err != nil {
+		_ = d.Close()
+		return nil, err
+	}
+	return d, nil
 }
 
 // IsLocked reports whether a process is using the directory at path. It asks for a shared lock, so that callers do

@@ -42,5 +42,5 @@ func RemoveUnusedLog(path string) error {
 	if errors.Is(err, syscall.EWOULDBLOCK) || !isAt(log, path) {
 		return nil
 	}
-	return os.Remove(path)
+	return os.RemoveAll(path) // without locks, another process may have removed it by now
 }
