@@ -203,11 +203,11 @@ def test_directory_of_one_step_is_no_fresh_start(run, key):
     with Checkpoints(run) as checkpoints:
         checkpoints.save(60, {"loss": 1})
     run.flush()
-    with (
-        Checkpoints(f"s3://writable/{key}/step-60") as checkpoints,
-        pytest.raises(kvd.InvalidError, match="step-60/ is one checkpoint"),
-    ):
-        checkpoints.restore({"loss": 0})
+    with Checkpoints(f"s3://writable/{key}/step-60") as checkpoints:
+        with pytest.raises(kvd.InvalidError, match="step-60/, which is one checkpoint"):
+            checkpoints.restore({"loss": 0})
+        with pytest.raises(kvd.InvalidError, match="step-60/, which is one checkpoint"):
+            checkpoints.save(1, {"loss": 0})
 
 
 def test_failed_listing_is_no_fresh_start(writable_s3, run, key):

@@ -63,7 +63,8 @@ class Checkpoints:
     does. It needs the ranks' process group, so call `close` before `destroy_process_group`.
 
     Args:
-        url: The job's directory, or a writable client of it.
+        url: The job's directory, or a writable client of it. If that is itself a checkpoint, such
+            as one step, `save` and `restore` raise `InvalidError`.
         keep: How many checkpoints to keep. The default is all. An older one is deleted only after a
             newer one is complete, and only if this class has created its directory. The remains of
             its interrupted saves are deleted in any case.
@@ -135,8 +136,7 @@ class Checkpoints:
 
         Raises:
             InvalidError: The checkpoint has a value under one of the state's names for which the
-                state has no place, as if the model had lost a layer. Or `url` names a single
-                checkpoint, such as one step.
+                state has no place, as if the model had lost a layer.
             RuntimeError, ValueError: The checkpoint lacks a value, or a model's tensor has another
                 shape.
         """
@@ -144,7 +144,6 @@ class Checkpoints:
         self._steps = None
         step = self._gather(self._newest)[0]
         if step is None:
-            self._gather(lambda: self._steps and self._steps.require_series())
             return None
         reader = StorageReader(self._client, path_of(step))
         restoration = self._on_all_ranks(lambda: states.Restoration(state, reader.read_metadata()))

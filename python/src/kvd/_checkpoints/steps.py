@@ -41,19 +41,16 @@ class Steps:
         # Old directories can be many, so each is inspected only when that matters.
         self._directories: dict[int, _Directory | None] = {int(n[1]): None for n in names if n}
         self._reused: set[int] = set()  # the steps in which an interrupted save may have left files
+        if not self._directories and _exists(client, METADATA):
+            raise InvalidError(
+                f"cannot keep steps in {url_of(client, '')}, which is one checkpoint itself; name "
+                "the job's directory, or load this checkpoint with StorageReader"
+            )
 
     def newest(self) -> int | None:
         """Return the newest complete step."""
         steps = sorted(self._directories, reverse=True)
         return next((s for s in steps if self._inspect(self._client, s).is_complete), None)
-
-    def require_series(self) -> None:
-        """Refuse a job's directory that is itself one checkpoint, such as a step's."""
-        if _exists(self._client, METADATA):
-            raise InvalidError(
-                f"cannot restore: {url_of(self._client, '')} is one checkpoint, and not a job's "
-                "directory of steps; name that directory, or load this one with StorageReader"
-            )
 
     def begin(self, step: int) -> None:
         """Mark a step's directory, unless something else has created it."""
