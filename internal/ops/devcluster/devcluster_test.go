@@ -15,9 +15,7 @@ import (
 
 // The nodes of two clusters would join each other if both passed the check of their ports before either listened.
 func TestStartKeepsOtherClustersOffItsPorts(t *testing.T) {
-	taken, err := ports.Take("127.0.0.1", 2*PortStride)
-	require.NoError(t, err)
-	slow := Config{Binary: filepath.Join(t.TempDir(), "kvd"), Dir: t.TempDir(), Nodes: 2, Port: taken[0]}
+	slow := Config{Binary: filepath.Join(t.TempDir(), "kvd"), Dir: t.TempDir(), Nodes: 2, Port: takeRange(t, 2*PortStride)}
 	require.NoError(t, os.WriteFile(slow.Binary, []byte("#!/bin/sh\nexec sleep 600\n"), 0o700))
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -32,11 +30,22 @@ func TestStartKeepsOtherClustersOffItsPorts(t *testing.T) {
 	})
 
 	overlapping := Config{Binary: "false", Dir: t.TempDir(), Nodes: 1, Port: slow.Port + PortStride}
-	_, err = Start(t.Context(), overlapping)
+	_, err := Start(t.Context(), overlapping)
 	require.ErrorIs(t, err, syscall.EADDRINUSE)
 
 	cancel()
 	require.ErrorIs(t, <-ended, context.Canceled)
 	_, err = Start(t.Context(), overlapping)
 	require.ErrorContains(t, err, "node 1 exited")
+}
+
+// takeRange returns the first of n consecutive free ports.
+func takeRange(t *testing.T, n int) (first int) {
+	testutil.Eventually(t, "consecutive free ports", func() bool {
+		taken, err := ports.Take(loopback, n)
+		require.NoError(t, err)
+		first = taken[0]
+		return taken[n-1] == first+n-1
+	})
+	return first
 }

@@ -113,7 +113,7 @@ func build(dir, path string, guided bool) (binary, []byte, error) {
 func (b binary) run(fn string, d time.Duration) (out []byte, err error) {
 	for range attempts {
 		// By default, the fuzzer spends up to a minute on minimizing each input that reaches new code,
-		// which would leave a short run no time for other inputs.
+		// which would leave a short run no time for other inputs. A failing input stays large too.
 		cmd := exec.Command(b.path, "-test.paniconexit0", "-test.run=^$", "-test.fuzz=^"+fn+"$",
 			"-test.fuzztime="+d.String(), "-test.fuzzminimizetime=10x", "-test.fuzzcachedir="+b.cache)
 		cmd.Dir = b.dir
